@@ -5,4 +5,4 @@ from importlib.metadata import PackageNotFoundError, version
 try:
     VERSION = version("tq")
 except PackageNotFoundError:
-    VERSION = version("tq-client")  # client/pyproject.toml
+    VERSION = version("tq-client")  # deploy/client/pyproject.toml

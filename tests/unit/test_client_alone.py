@@ -1,4 +1,4 @@
-"""``tq-client`` (client/pyproject.toml) has few packages: these are enough for who submits."""
+"""``tq-client`` (deploy/client/pyproject.toml) has few packages: these are enough for who submits."""
 
 from __future__ import annotations
 
