@@ -53,6 +53,17 @@ def test_at_a_bound_nothing_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [row for _time_ms, row in queries.steps(d.txn, id_of(1), b"")[0] or ()] == [b"a", b"b", b"c", b"d", b"e"]
 
 
+def test_who_asks_is_warned_before_the_bound() -> None:
+    d, fence = running()
+    remember(d, fence, 0, *[b"a"] * 999)
+    for first in range(999, 7_999, 1_000):
+        remember(d, fence, first, *[b"a"] * 1_000)
+    assert "remembers" not in queries.explain(d.txn, id_of(1), START_MS, None)[0]
+    remember(d, fence, 7_999, b"a")
+    why, _facts = queries.explain(d.txn, id_of(1), START_MS, None)
+    assert "it remembers 8,000 steps, waits and submits, and fails at 10,000" in why
+
+
 def test_an_undo_that_cannot_be_one_is_refused_with_all_that_came_with_it() -> None:
     d, fence = running()
     for wrong in (b"nonsense", encode(Spec(id_of(90), "undo", b"", debounce=("k", 1, 0)))):

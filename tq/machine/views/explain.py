@@ -30,6 +30,7 @@ from tq.words import ENDS, QUESTION_HEADERS, Feature, Reason, State
 
 AHEAD_MAX: Final = 10_000  # counted; more is said to be more
 WAITS_SHOWN: Final = 10
+ROWS_MANY: Final = limits.MEMORY_ROWS_MAX * 4 // 5
 _ON: Final = ("success", "failure", "end")
 IsSeen = Callable[[bytes], bool] | None
 _NEEDS: Final = {Feature.INPUTS: "takes results of other tasks", Feature.STEPS: "goes on after steps that it has done"}
@@ -74,6 +75,11 @@ def explain(
         why = _ended(txn, task, facts, is_seen, _undone(txn, task, now_ms, facts, is_seen))
     if state in queue_settings.LENGTH_STATES:
         why = _with_queue(txn, task, now_ms, why, facts)
+    if state not in ENDS and (rows := memory.count(txn, task)) >= ROWS_MANY:
+        why += (
+            f"; it remembers {rows:,} steps, waits and submits, and fails at {limits.MEMORY_ROWS_MAX:,}: a loop without "
+            "end should go on in a new task"
+        )
     return why, facts
 
 
