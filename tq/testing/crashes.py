@@ -55,6 +55,11 @@ class _Run(MemoryBroker):
         assert not again, f"step {again[0]} was stored, and ran again"
         runs = [context for context in self._world.contexts if context is not None and context.id_bytes == id]
         called = [context for context in runs if context.codec]  # not when the workflow has ended that it returned
+        twins = sorted(name for context in called if context.memory for name in context.memory.twins.names)
+        assert not twins, (
+            f"parallel branches call step {twins[0]} with equal arguments and get different results, which a later "
+            "run may swap: say what each call is known by, step(key=...)"
+        )
         last = max(called, key=lambda context: context.fence)
         assert not last.is_rerun, (
             "the last run did not ask for all that earlier ones had done: a step has other arguments each time, or "
@@ -71,8 +76,8 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
         answers: what is said to each question of a promise, as in ``{allowed: True}``.
 
     Raises:
-        AssertionError: it came to another end than without a crash, a step that was stored ran again, or the function
-            went another way than before.
+        AssertionError: it came to another end than without a crash, a step that was stored ran again, the function
+            went another way than before, or its branches may swap results.
     """
     with _Run(1, check=False, answers=answers) as run:
         expected, count = run.end_of(task, args, kwargs, 0)

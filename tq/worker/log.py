@@ -84,6 +84,15 @@ def tell_unused(context: Context) -> None:
         )
 
 
+def tell_twins(context: Context, name: str) -> None:
+    get_log().warning(
+        "parallel branches of a function call a step with equal arguments and get different results, which a later run "
+        "may swap: say what each call is known by, step(key=...)",
+        **_named(context),
+        step=name,
+    )
+
+
 def tell_timed(context: Context) -> None:
     get_log().warning(
         "a function keeps its slot while it waits, as the event loop has a time-out for that: give it to the wait, "

@@ -17,6 +17,7 @@ import attrs
 import pytest
 import structlog
 import trio
+import trio.testing
 
 from tests.unit.app.steps_rig import Loop, Runs
 from tq import cbor, current, steps
@@ -239,6 +240,58 @@ def test_steps_without_arguments_are_known_by_the_one_before_in_their_branch() -
     runs = Runs(sell, loop="asyncio")
     failed(runs)
     assert runs.result() == done[2]
+
+
+async def fresh(_order: str = "") -> str:
+    return str(uuid.uuid4())
+
+
+async def same() -> str:
+    return "the same"
+
+
+async def on_asyncio(function: Any, *calls: tuple[Any, ...]) -> None:
+    async def branch(*args: Any) -> None:
+        await step(function)(*args)
+        await asyncio.sleep(0)
+
+    await asyncio.gather(*(branch(*args) for args in calls))
+
+
+async def on_trio(function: Any, *calls: tuple[Any, ...]) -> None:
+    async def branch(*args: Any) -> None:
+        await step(function)(*args)
+        await trio.testing.wait_all_tasks_blocked()
+
+    async with trio.open_nursery() as nursery:
+        for args in calls:
+            nursery.start_soon(branch, *args)
+
+
+async def in_turn(function: Any, *calls: tuple[Any, ...]) -> None:
+    for args in calls:
+        await step(function)(*args)
+        await asyncio.create_task(step(function)(*args))
+        await asyncio.to_thread(step(uuid.uuid4))
+
+
+@pytest.mark.parametrize(
+    ("way", "function", "calls", "is_named"),
+    [
+        (on_asyncio, fresh, [(), (), ()], True),
+        (on_trio, fresh, [("a",), ("a",)], True),
+        (on_asyncio, fresh, [("a",), ("b",)], False),
+        (on_trio, same, [(), ()], False),
+        (in_turn, fresh, [("a",), ("a",)], False),
+    ],
+)
+def test_results_that_parallel_branches_may_swap_are_named(way: Any, function: Any, calls: Any, is_named: bool) -> None:
+    async def sell() -> None:
+        await way(function, *calls)
+
+    with structlog.testing.capture_logs() as logs:
+        Runs(sell, loop="trio" if way is on_trio else "asyncio").result()
+    assert [line["step"] for line in logs] == ["fresh"] * is_named
 
 
 def test_a_key_replaces_the_arguments() -> None:

@@ -156,3 +156,21 @@ def test_one_that_does_not_is_found(task: Any, why: str) -> None:
     with pytest.raises(AssertionError, match=why) as found:
         crash_at_each_step(task, "o")
     assert "died at write" in found.value.__notes__[0]
+
+
+@step
+async def new_number() -> int:
+    return next(counter)
+
+
+@app.task(runtime="asyncio")
+async def numbers_its_branches() -> None:
+    async def pay(order: str) -> None:
+        await charge(order, await new_number())
+
+    await asyncio.gather(pay("a"), pay("b"))
+
+
+def test_branches_that_may_swap_their_results_are_found() -> None:
+    with pytest.raises(AssertionError, match=r"call step new_number with equal arguments.*step\(key="):
+        crash_at_each_step(numbers_its_branches)

@@ -25,6 +25,7 @@ from tq.verdicts import Fatal, Stopped, parts_of
 from tq.words import STEP_HEADER
 from tq.worker.attempts.outcomes import raised
 from tq.worker.context import Context
+from tq.worker.log import tell_twins
 from tq.worker.steps.branches import BEFORE, STEP, Branch, Seen, branch_here, frames_of, was_cut
 from tq.worker.steps.memory import Found
 
@@ -162,8 +163,11 @@ class Operation:
             given = self._decoded(content_type, data)
         except InvalidRequest as error:
             raise StepFailed(f"step {self.name} ran, but {error.message}") from error
-        self.memory.write(steps.result(self.key, self.name, self._ms, content_type, data))
+        self._remember_result(content_type, data)
         return given
+
+    def _remember_result(self, content_type: str, data: bytes | None) -> None:
+        self.memory.write(steps.result(self.key, self.name, self._ms, content_type, data))
 
     def _decoded(self, content_type: str, data: bytes | None) -> Any:
         return None if data is None else decode(self._codec, content_type, data, self._hint)
@@ -216,6 +220,12 @@ class Call(Operation):
         hint = identity.result_hint if is_plain else definition.result_hint
         super().__init__(context, identity.name, key, hint, identity.owner, maker)
         self._promise = definition.result_promise
+        self._twin = self.memory.twins.called(key, self._branch)
+
+    def _remember_result(self, content_type: str, data: bytes | None) -> None:
+        super()._remember_result(content_type, data)
+        if self.memory.twins.returned(self._twin, self.name, data):
+            tell_twins(self._context, self.name)
 
     def remember_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Have it stored, with the task that undoes it. Raises InvalidRequest."""
@@ -226,6 +236,7 @@ class Call(Operation):
         """Round the function."""
         self.memory.begin()
         self._begun_ms = self.memory.now_ms
+        self._twin.is_running = True
         self._token = STEP.set(self.step_id)
 
     def __exit__(
@@ -235,6 +246,7 @@ class Call(Operation):
             super().__exit__(kind, error, trace)
         finally:
             STEP.reset(self._token)
+            self._twin.is_running = False
             self.memory.end()
 
 

@@ -177,6 +177,17 @@ def _has_seen(branch: Branch, seen: Seen) -> bool:
     return begun is holder and (holder is where or _went_elsewhere(seen))
 
 
+def goes_on_beside(one: Branch, other: Branch) -> bool:
+    """Whether ``one`` is known to run while ``other`` does, and neither has started the other."""
+    return one.task is not None and one not in _line(other) and other not in _line(one) and not _has_ended(one.task)
+
+
+def _has_ended(task: Any) -> bool:
+    if hasattr(task, "parent_nursery"):
+        return inspect.getcoroutinestate(task.coro) == inspect.CORO_CLOSED
+    return bool(task.done())
+
+
 def _tasks_here() -> frozenset[Any]:
     return frozenset(sys.modules["asyncio"].all_tasks()) if loop_here() == "asyncio" else frozenset()
 
@@ -190,7 +201,7 @@ def _line(branch: Branch | None) -> Iterator[Branch]:
 
 def _holder_on_trio(task: Any) -> Any:
     """The task that has what this one raised; None: its nursery still waits for others."""
-    while inspect.getcoroutinestate(task.coro) == inspect.CORO_CLOSED:
+    while _has_ended(task):
         nursery = task.parent_nursery
         if nursery is None or nursery in nursery.parent_task.child_nurseries:
             return None

@@ -20,6 +20,7 @@ from tq.errors import InvalidRequest
 from tq.steps import Kind, Step
 from tq.verdicts import Stopped
 from tq.worker.steps.branches import Branch, Seen, seen_by, stopping
+from tq.worker.steps.twins import Twins
 from tq.worker.steps.waits import Waits
 from tq.worker.steps.writing import Writing, old_worker
 
@@ -44,7 +45,7 @@ class Memory:
         is_further: this run came further than all before it.
         rows: what this run adds, on its way.
         stored_ms: log time of the last that were.
-        waits: those of this run.
+        waits, twins: those of this run.
     """
 
     def __init__(self, context: Context, fields: list[Any] | None) -> None:
@@ -59,6 +60,7 @@ class Memory:
         self.rows = Writing(context, self._stored)
         self._lock = self.rows.lock
         self.waits = Waits(self, self._lock)
+        self.twins = Twins()
         self._found: dict[bytes, Found] = {}
         self._unasked: set[bytes] = set()
         self._unused: set[bytes] = set()  # by this run; those that earlier ones did not ask for either are among them
