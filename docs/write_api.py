@@ -31,7 +31,8 @@ TOPICS = {
         AsyncEvents Session AsyncSession""",
     "What clients send": "TaskSpec GroupSpec CronSpec",
     "What clients return": """Submitted TaskInfo tq.client.celery_tasks.CeleryTask Attempt tq.client.models.Progress Page
-        Explanation tq.client.step_verbs.StepPage tq.client.step_verbs.StepInfo TaskEvent Changed Job
+        Explanation tq.client.step_verbs.StepPage tq.client.step_verbs.StepInfo
+        tq.client.streams.StreamPage tq.client.streams.Part TaskEvent Changed Job
         tq.client.models.DryRun GroupInfo CronInfo QueueInfo
         tq.client.models.QueueSettings tq.client.models.QueuePause WorkerInfo Grant Beat CancelRequest
         tq.client.models.FailureGroup tq.client.models.History tq.client.models.RunTimes tq.client.models.Heard

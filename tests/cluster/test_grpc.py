@@ -24,6 +24,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from tests.certificates import Signer
 from tests.cluster.processes import ROOT, Broker, Ground, eventually, free_ports, tq
 from tests.unit.web import protoset
+from tq import Client
+from tq.client.streams import Part, to_word
 from tq.config import parse_address
 
 Stub = Any
@@ -154,6 +156,16 @@ def test_events(made: Any, stub: Stub, queue: str) -> None:
     behind = stub.FollowEvents(made.FollowEventsRequest(task=id, after=cancelled.cursor), timeout=20)
     assert next(behind).kind == "retried"
     behind.cancel()
+
+
+def test_parts(made: Any, stub: Stub, broker: Broker, queue: str) -> None:
+    id = stub.SubmitTask(made.Task(type="t", queue=queue)).id
+    parts = stub.StreamParts(made.StreamPartsRequest(id=id), timeout=60)
+    parts.initial_metadata()
+    with Client(broker.address) as client:
+        client.tell([(queue, id, to_word(Part(data, "text/plain"))) for data in (b"one", b"two")])
+    stub.CancelTask(made.CancelTaskRequest(id=id))
+    assert [(part.data, part.content_type) for part in parts] == [(b"one", "text/plain"), (b"two", "text/plain")]
 
 
 def test_errors_say_what_to_do(made: Any, stub: Stub, queue: str) -> None:

@@ -15,6 +15,8 @@ import pytest
 
 from tests.cluster.http import API, Web, started
 from tests.cluster.processes import ROOT, Broker, Ground, eventually, tq
+from tq import Client
+from tq.client.streams import Part, to_word
 from tq.web.routes import OPERATIONS
 
 PAGE = (ROOT / "docs" / "http.md").read_text(encoding="utf-8")
@@ -204,6 +206,22 @@ def test_events_go_on_where_they_ended(web: Web, queue: str) -> None:
         assert events.next()["event"] == "retried"
     with Stream(web, f"/tasks/{id}/events", **{"Last-Event-ID": cancelled["id"]}) as events:
         assert events.next()["event"] == "retried"
+
+
+def test_what_a_task_hands_out_is_streamed(web: Web, shared_broker: Broker, queue: str) -> None:
+    id = web.submit("t", queue)
+    parts = [Part(b'"a\\n\\nevent: end"', "application/json"), Part(b"\xff", "image/png")]
+    with Stream(web, f"/tasks/{id}/stream") as events, Client(shared_broker.address) as client:
+        client.tell([(queue, id, to_word(part)) for part in parts])
+        web.ask("POST", f"/tasks/{id}/cancel")
+        found = [events.next() for _ in range(3)]
+    assert [(one["event"], json.loads(one["data"])) for one in found] == [
+        ("part", {"data": "a\n\nevent: end", "content_type": "application/json"}),
+        ("part", {"data_base64": "/w==", "content_type": "image/png"}),
+        ("end", {"state": "cancelled"}),
+    ]
+    assert b"event: end" in web.ask("GET", f"/tasks/{id}/stream").body
+    assert web.ask("GET", f"/tasks/{uuid.uuid4()}/stream").status == 404
 
 
 def test_events_of_some_kinds(web: Web, queue: str) -> None:

@@ -18,7 +18,7 @@ from tq.web.api import FORM_TYPE
 from tq.web.routes import OPERATIONS
 
 EXAMPLES = 150 if os.environ.get("TQ_LONG") else 12
-LEFT_OUT = {"follow_events", "follow_task", "transfer_leadership", "set_cron"}
+LEFT_OUT = {"follow_events", "follow_task", "stream_parts", "transfer_leadership", "set_cron"}
 """Streams have no end, one node has nobody to lead in its place, and no schema has all expressions of time."""
 
 UNSAID = {"submit_tasks": "depends_on", "create_key": "queues", "complete_task": "error", "complete_promise": "error"}

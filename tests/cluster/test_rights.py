@@ -168,6 +168,7 @@ ROWS: dict[str, Arguments] = {
     "get_result": about(Shop.ended),
     "explain_task": about(Shop.task),
     "list_steps": about(Shop.task),
+    "stream_parts": about(Shop.ended),
     "complete_task": about(Shop.question),
     "complete_promise": lambda shop, _queue: ({"name": "wage", "key": shop.name()}, {}),
     "cancel_task": about(Shop.task),

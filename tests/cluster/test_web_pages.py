@@ -13,13 +13,14 @@ from urllib.parse import quote
 from uuid import UUID, uuid4
 
 import pytest
-from playwright.sync_api import Page, sync_playwright
+from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.cluster.http import Web, started
 from tests.cluster.processes import ROOT, Broker, Ground, Wire, eventually, start_all, tq
 from tests.programs import program
 from tests.unit.client.test_celery_tasks import payload
 from tq import Client, GroupSpec, TaskSpec, steps
+from tq.client.streams import Part, to_word
 from tq.protocol import messages as m
 
 ALONE = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
@@ -227,6 +228,22 @@ def test_a_question_is_answered_on_its_page(page: Page, web: Web, queue: str, wi
     page.get_by_role("button", name="Answer").click()
     assert web.ask("GET", f"/tasks/{id}/result").json == {"by": "ana", "parts": 2}
     assert page.get_by_role("button", name="Answer").count() == 0
+
+
+def test_who_asks_sees_what_a_task_hands_out(page: Page, web: Web, shared_broker: Broker, queue: str) -> None:
+    id = web.submit("t", queue)
+    page.goto(f"/tasks/{id}")
+    with page.expect_response("**/stream"):
+        page.get_by_text("Listen to what it hands out").click()
+    with Client(shared_broker.address) as client:
+        words = [to_word(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})]
+        client.tell([(queue, id, word) for word in words[:2]])
+        expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
+        session = client.register_worker(["t"], queues=[queue])
+        session.fail(*session.claim(wait=30), "once")
+        page.locator("[data-live=history]").wait_for()  # the page has another shape now
+        client.tell([(queue, id, words[2])])
+        expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
 
 
 def test_a_queue_is_paused_and_resumed(page: Page, web: Web, queue: str) -> None:

@@ -1,8 +1,7 @@
 """What a task says while it runs, for who listens at the moment: ``current().stream(part)``, ``handle.stream()``.
 
-Parts are words in passing (``tq/broker/streams/pubsub.py``) under the task's queue and id; nobody stores them. A thread
-of its own tells them, so no handler waits: what is more than PENDING_BYTES is dropped. After the last part of a run
-comes END, so who listens need not ask all the time whether the task has ended.
+A thread of its own tells the parts (``tq/client/streams.py``), so no handler waits: what is more than PENDING_BYTES is
+dropped.
 """
 
 from __future__ import annotations
@@ -15,20 +14,17 @@ from typing import TYPE_CHECKING, Any, Final
 from tq import limits
 from tq.app.asking import Request, Requests, arun, run
 from tq.client.forks import told_of_forks
-from tq.errors import PayloadTooLarge, TqError, WaitTimeout
-from tq.words import END_NAMES
+from tq.client.streams import END, Part, StreamPage, from_word, to_word
+from tq.errors import PayloadTooLarge, TqError
 from tq.worker.context import Context
-from tq.world import RealRandom
 
 if TYPE_CHECKING:
     from tq.app.app import App
+    from tq.app.values.codecs import Codec
 
 PENDING_BYTES: Final = limits.EAR_BYTES_MAX
 MESSAGE_BYTES: Final = limits.MIB  # or one part
-HEAR_S: Final = 2.0  # then it looks whether the task has ended without a word
-REPORT_S: Final = 1.0  # from the end of a run to that of its task
 IDLE_S: Final = 10.0  # then the thread ends
-END: Final = b""  # else a part is its content type, a line feed, and its bytes
 
 Word = tuple[str, str, bytes]
 
@@ -52,7 +48,7 @@ class Teller:
     def tell(self, context: Context, part: Any) -> None:
         """Raises InvalidRequest, PayloadTooLarge."""
         content_type, encoded = context.codec.encode(part, Any)
-        data = content_type.encode() + b"\n" + encoded
+        data = to_word(Part(encoded, content_type))
         if len(data) > limits.WORD_BYTES_MAX:
             raise PayloadTooLarge(f"a part has at most {limits.WORD_BYTES_MAX} bytes, this one has {len(data)}")
         if (simulated := _simulated(self._app)) is not None:
@@ -122,55 +118,36 @@ class Stream:
         self._id = id
 
     def __iter__(self) -> Iterator[Any]:
-        ear = _Ear(self._app, self._id)
-        while not ear.is_over:
-            yield from run(self._app, ear.listen())
+        listener = _Listener(self._app, self._id)
+        while not listener.is_over:
+            yield from run(self._app, listener.listen())
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        ear = _Ear(self._app, self._id)
-        while not ear.is_over:
-            for part in await arun(self._app, ear.listen()):
+        listener = _Listener(self._app, self._id)
+        while not listener.is_over:
+            for part in await arun(self._app, listener.listen()):
                 yield part
 
 
-class _Ear:
+class _Listener:
     def __init__(self, app: App, id: bytes) -> None:
         self._app = app
         self._task = id
-        self._id = RealRandom().bytes(16)
-        self._topics: list[tuple[str, str]] = []
-        self._last = 0
-        self._ends_within: float | None = None  # seconds; None: it goes on
+        self._codec: Codec | None = None
+        self._page: StreamPage | None = None
+        self._count = 0
         self.is_over = False
 
     def listen(self) -> Requests[list[Any]]:
-        """The next parts; maybe none. Raises what ``get`` raises: who may not see the task may not listen."""
-        if not self._topics:
-            info = yield Request("get", self._task)
-            task = self._app.tasks.get(info.type)
+        """The next parts; maybe none."""
+        if self._codec is None:
+            task = self._app.tasks.get((yield Request("get", self._task, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec
-            self._topics = [(info.queue, info.id)]
-            self.is_over = info.state in END_NAMES
-            if self.is_over and _simulated(self._app) is None:
-                return []
         if _simulated(self._app) is not None:
-            parts, self.is_over = yield Request("handed_out", self._task, self._last)
-            self._last += len(parts)
-            return [self._read(part) for part in parts]
-        if self._ends_within is not None:
-            try:
-                yield Request("wait", self._task, self._ends_within)
-                self.is_over = True
-            except WaitTimeout:
-                pass  # it runs again, or later
-        heard = yield Request("hear", self._id, self._topics, self._last, 0 if self.is_over else HEAR_S)
-        self._last = heard.last
-        if self.is_over:
-            yield Request("hear", self._id, [], self._last)
-        words = [data for _queue, _id, data in heard.words]
-        self._ends_within = 0 if not words else REPORT_S if words[-1] == END else None
-        return [self._read(word) for word in words if word != END]
-
-    def _read(self, word: bytes) -> Any:
-        content_type, _, data = word.partition(b"\n")
-        return self._codec.decode(data, content_type.decode(), Any)
+            words, self.is_over = yield Request("handed_out", self._task, self._count)
+            self._count += len(words)
+            parts = [from_word(word) for word in words]
+        else:
+            page = self._page = yield Request("streamed", self._task, self._page)
+            parts, self.is_over = page.parts, page.end is not None
+        return [self._codec.decode(part.data, part.content_type, Any) for part in parts]

@@ -24,6 +24,7 @@ COMMANDS = {
     "explain": ("explain",),
     "failures": ("failures",),
     "events": ("events",),
+    "stream": ("stream",),
     "queues": ("queues",),
     "cron": ("cron",),
     "depth": ("queue-depth",),

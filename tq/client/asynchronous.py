@@ -124,6 +124,7 @@ class AsyncClient(ClientBase, Runs[Verbs]):
     explain = verb(Verbs.explain)
     steps = verb(Verbs.steps)
     run_again = verb(Verbs.run_again)
+    streamed = verb(Verbs.streamed)
     group = verb(Verbs.group)
     group_members = verb(Verbs.group_members)
 

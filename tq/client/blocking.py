@@ -126,6 +126,7 @@ class Client(ClientBase, Runs[Verbs]):
     explain = verb(Verbs.explain)
     steps = verb(Verbs.steps)
     run_again = verb(Verbs.run_again)
+    streamed = verb(Verbs.streamed)
     group = verb(Verbs.group)
     group_members = verb(Verbs.group_members)
 

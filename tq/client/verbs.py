@@ -12,7 +12,7 @@ from typing import Any, Unpack
 import attrs
 
 from tq import limits
-from tq.client import celery_tasks, records
+from tq.client import celery_tasks, records, streams
 from tq.client.core import Subscription
 from tq.client.cron_verbs import CronVerbs
 from tq.client.filters import Filters, filter_of
@@ -37,6 +37,7 @@ from tq.client.promise_verbs import PromiseVerbs
 from tq.client.queue_verbs import QueueVerbs
 from tq.client.step_verbs import StepVerbs
 from tq.client.steps import Ask, Listen, Pause, Verb, bind, expect
+from tq.client.streams import StreamPage
 from tq.client.values import duration_ms, flag, items, text, texts, whole
 from tq.errors import (
     BrokerUnavailable,
@@ -240,6 +241,20 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 raise ProtocolError("a change by ids was answered as a job")
             found.extend(Changed.of(key, item) for key, item in zip(part, items, strict=True))
         return found
+
+    def streamed(
+        self, id: TaskId, after: StreamPage | None = None, *, timeout: float | None = None
+    ) -> Verb[StreamPage]:
+        """The parts that a task hands out by ``current().stream``. The first call begins to listen, and returns at
+        once; the others wait some seconds for a part. Nothing is stored: parts may be lost.
+
+        Args:
+            after: what the call before has returned, until its ``end`` says that the task has ended.
+
+        Raises:
+            NotFound: unknown, or purged meanwhile.
+        """
+        return streams.next_page(self, id, after, timeout)
 
     def explain(self, id: TaskId, *, timeout: float | None = None) -> Verb[Explanation]:
         """Why the task is where it is. Raises NotFound."""

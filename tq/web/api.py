@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final
 from urllib.parse import parse_qs, quote
@@ -19,6 +19,7 @@ from tq.auth import api_keys
 from tq.client.asynchronous import AsyncClient
 from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import InternalError, InvalidRequest, NotFound, TqError
+from tq.web import parts
 from tq.web.answers import answer, dumps, loads, problem, retry_after
 from tq.web.bodies import WrongMediaType, read_body
 from tq.web.clients import Clients
@@ -93,8 +94,9 @@ class Api:
             if isinstance(found, Events):
                 last = request.headers.get("last-event-id")  # of a stream that broke: newer than what the address says
                 after = found.after if last is None else position(EVENT.read("Last-Event-ID", last))
-                stream = await self._feeds.open((key, attrs.evolve(found, after=None)), after)
-                return StreamingResponse(stream, media_type=STREAM_TYPE, headers=STREAM_HEADERS)
+                return streamed(await self._feeds.open((key, attrs.evolve(found, after=None)), after))
+            if isinstance(found, parts.Parts):
+                return streamed(parts.events(found, self._clients, key))
             return written(operation, found, is_known=is_known)
         except TqError as error:
             return refused(error)
@@ -135,7 +137,9 @@ class Api:
         return RequestContext(kept.client, patient, idempotency_key, left, kept.recent)
 
 
-STREAM_HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+def streamed(events: AsyncIterator[bytes]) -> Response:
+    headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+    return StreamingResponse(events, media_type=STREAM_TYPE, headers=headers)
 
 
 def written(operation: Operation, found: Any, *, is_known: bool) -> Response:

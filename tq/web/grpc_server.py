@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -37,6 +37,7 @@ from tq.web.answers import problem, retry_after
 from tq.web.clients import Clients, New
 from tq.web.kinds import Maybe, read_all
 from tq.web.operations import BODY, Operation
+from tq.web.parts import Parts
 from tq.web.promises import said
 from tq.web.proxies import Proxies
 from tq.web.request_context import RequestContext
@@ -185,18 +186,33 @@ class _Items:
 def _follower(operation: Operation, reply: type[Message], contexts: Contexts) -> Handler:
     async def follow(request: Message, servicer_context: Context) -> None:
         async with contexts(operation, servicer_context) as context:
-            wanted: Events = await operation.call(context, **read(operation, request))
+            wanted: Events | Parts = await operation.call(context, **read(operation, request))
             client = await context.patient()
-            async with client.events(wanted.id, after=wanted.after, **wanted.only) as events:
-                await servicer_context.send_initial_metadata(())
-                was_complete = True
-                async for event in events:
-                    message = reply(cursor=f"{event.index}.{event.ordinal}", gap=was_complete and not events.complete)
-                    was_complete = events.complete
-                    messages.fill(message, event)
-                    await servicer_context.write(message)
+            if isinstance(wanted, Parts):
+                await _write_parts(wanted, client, reply, servicer_context)
+            else:
+                await _write_events(wanted, client, reply, servicer_context)
 
     return follow
+
+
+async def _write_events(wanted: Events, client: AsyncClient, reply: type[Message], servicer_context: Context) -> None:
+    async with client.events(wanted.id, after=wanted.after, **wanted.only) as events:
+        await servicer_context.send_initial_metadata(())
+        was_complete = True
+        async for event in events:
+            message = reply(cursor=f"{event.index}.{event.ordinal}", gap=was_complete and not events.complete)
+            was_complete = events.complete
+            messages.fill(message, event)
+            await servicer_context.write(message)
+
+
+async def _write_parts(wanted: Parts, client: AsyncClient, reply: type[Message], servicer_context: Context) -> None:
+    await servicer_context.send_initial_metadata(())
+    async with aclosing(wanted.pages(client)) as pages:
+        async for page in pages:
+            for part in page.parts:
+                await servicer_context.write(reply(data=part.data, content_type=part.content_type))
 
 
 @asynccontextmanager

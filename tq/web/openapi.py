@@ -9,6 +9,7 @@ from tq.version import VERSION
 from tq.web.answers import PROBLEM, Schemas
 from tq.web.kinds import Many, Schema, object_schema
 from tq.web.operations import BODY, OPEN, Operation
+from tq.web.parts import Parts
 from tq.web.routes import OPERATIONS, PREFIX
 from tq.web.tasks import Bytes, Events
 
@@ -113,7 +114,7 @@ def _responses(operation: Operation, schemas: Schemas) -> dict[str, Any]:
         return {"204": {"description": "Done."}, "default": FAILURE}
     if answer is Bytes:
         content: dict[str, Any] = {"*/*": {}}
-    elif answer is Events:
+    elif answer in (Events, Parts):
         content = {STREAM_TYPE: {"schema": {"type": "string"}}}
     else:
         content = {JSON_TYPE: {"schema": schemas.of(answer)}}

@@ -9,7 +9,7 @@ from typing import Final
 
 from tq.auth.permissions import Permission
 from tq.client.models import Job
-from tq.web import cluster, crons, groups, jobs, promises, queues, sessions, steps, tasks
+from tq.web import cluster, crons, groups, jobs, parts, promises, queues, sessions, steps, tasks
 from tq.web.operations import Operation
 
 SUBMIT, READ, WORK, OPERATE, ADMIN = Permission
@@ -43,6 +43,7 @@ OPERATIONS: Final = (
     Operation("GET", "/tasks/{id}/explain", tasks.explain_task, SEEN, "tq explain {id}"),
     Operation("GET", "/tasks/{id}/steps", steps.list_steps, SEEN | WORK, "tq status {id}"),
     Operation("GET", "/tasks/{id}/events", tasks.follow_task, READ, "tq events {id}"),
+    Operation("GET", "/tasks/{id}/stream", parts.stream_parts, SEEN, "tq stream {id}"),
     Operation("POST", "/tasks/{id}/cancel", tasks.cancel_task, SUBMIT, "tq cancel {id}"),
     Operation("POST", "/tasks/{id}/retry", tasks.retry_task, OPERATE, "tq retry {id}"),
     Operation(

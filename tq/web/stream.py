@@ -117,7 +117,7 @@ class Feeds:
                     yield written(feed.rows[max(0, at - feed.count + len(feed.rows))])
                     at += 1
                 if feed.end is not None:
-                    yield b"event: error\ndata: %s\n\n" % dumps(problem(feed.end)[1])
+                    yield failure(feed.end)
                     return
                 with anyio.move_on_after(QUIET_S) as quiet:
                     await came.wait()
@@ -134,3 +134,8 @@ def written(event: TaskEvent) -> bytes:
     return b"id: %d.%d\nevent: %s\ndata: %s\n\n" % (
         event.index, event.ordinal, event.kind.encode(), dumps(answer(event)),
     )  # fmt: skip
+
+
+def failure(error: TqError) -> bytes:
+    """The last event of a stream that cannot go on."""
+    return b"event: error\ndata: %s\n\n" % dumps(problem(error)[1])

@@ -19,6 +19,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_tools import protoc
 
 from tq.client.models import Submitted, TaskEvent
+from tq.client.streams import Part
 from tq.errors import TqError
 from tq.web import messages
 from tq.web.grpc_server import operation_of
@@ -93,6 +94,8 @@ def answered(method: MethodDescriptor) -> Meant:
     if method.name == "SubmitTasks":
         (field,) = method.output_type.fields
         yield from of_hint(field.message_type, Submitted)
+    elif method.name == "StreamParts":
+        yield from of_hint(method.output_type, Part)
     elif method.server_streaming:
         yield from of_hint(method.output_type, TaskEvent, {"cursor", "gap"}, {"index", "ordinal"})
     else:

@@ -4,6 +4,7 @@
 
 const EVERY_MS = 2000;
 const OLD_MS = 10000;
+const STREAM_CHARS_MAX = 65536;
 let heard = Date.now();
 
 const keyOf = (node) => node.nodeType === 1 ? node.dataset.key : undefined;
@@ -72,7 +73,9 @@ async function refresh() {
     const shape = (root) => [...root.querySelectorAll("main [data-live]")].map((part) => part.dataset.live).join();
     if (shape(document) !== shape(page) && !isBusy(document.body)) {
       const said = document.querySelector("main > .said");
+      const stream = document.getElementById("stream");
       document.querySelector("main").replaceWith(document.importNode(page.querySelector("main"), true));
+      if (stream) document.getElementById("stream")?.replaceWith(stream);
       if (said) document.querySelector("main").prepend(said);
     }
     document.title = page.title;
@@ -127,6 +130,24 @@ document.addEventListener("click", (event) => {
   const details = target?.closest("details");
   if (details) { details.open = true; target.focus(); }
 });
+
+/** What a task hands out: only for who asks, since browsers have six connections to a host. */
+let parts = null;
+document.addEventListener("toggle", ({target}) => {
+  if (target.id !== "stream") return;
+  parts?.close();
+  if (!target.open) return;
+  const shown = target.querySelector("pre");
+  parts = new EventSource(target.dataset.from);
+  parts.addEventListener("end", () => parts.close());
+  parts.addEventListener("part", (event) => {
+    const {data, content_type} = JSON.parse(event.data);
+    const text = typeof data === "string" ? data : `${JSON.stringify(data) ?? `(${content_type})`}\n`;
+    const follows = shown.scrollTop + shown.clientHeight >= shown.scrollHeight - 1;
+    shown.textContent = (shown.textContent + text).slice(-STREAM_CHARS_MAX);
+    if (follows) shown.scrollTop = shown.scrollHeight;
+  });
+}, true);
 
 /** The numbers of a chart where the pointer is. */
 document.addEventListener("pointermove", (event) => {

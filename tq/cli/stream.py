@@ -1,0 +1,53 @@
+"""``tq stream``: what a task hands out while it runs."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import typer
+
+from tq.cli import filters, payload, show
+from tq.cli.base import COMMON, Common, Format, connect, reports_errors
+from tq.cli.out import echo, say
+
+if TYPE_CHECKING:
+    from tq.client.streams import Part
+
+
+def add(app: typer.Typer) -> None:
+    app.command("stream", short_help="Show what a task hands out while it runs.")(stream)
+
+
+@reports_errors
+def stream(context: typer.Context, id: filters.Id, common: Common = COMMON) -> None:
+    """Show the parts that a task hands out from now on by current().stream(), until it has ended.
+
+    Texts follow each other as they come, other parts have a line each. With --output json, all have.
+
+    Example: tq stream 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
+    """
+    with connect(context, common) as client:
+        full = filters.full_id(client, id)
+        page, last = None, "\n"
+        while page is None or page.end is None:
+            page = client.streamed(full, page)
+            for part in page.parts:
+                if common.output is not Format.TABLE:
+                    show.line(show.plain(part))
+                elif text := _text(part):
+                    echo(last := text, nl=False)
+    if not last.endswith("\n"):
+        echo()
+    say(f"the task has ended: {page.end}")
+
+
+def _text(part: Part) -> str:
+    if part.content_type == payload.JSON:
+        try:
+            value = json.loads(part.data)
+        except (ValueError, RecursionError):  # it is not what it says
+            value = None
+        if isinstance(value, str):
+            return value
+    return show.cell("data", show.octets(part.data)) + "\n"

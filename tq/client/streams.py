@@ -1,0 +1,91 @@
+"""What a task hands out while it runs, for who listens at the moment.
+
+Parts are words in passing (``tq/broker/streams/pubsub.py``) under the task's queue and id; nobody stores them. After
+the last part of a run comes END, so who listens need not ask all the time whether the task has ended.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from tq.client.ids import TaskId, to_bytes
+from tq.client.steps import Verb
+from tq.errors import InvalidRequest, WaitTimeout
+
+if TYPE_CHECKING:
+    from tq.client.verbs import Verbs
+
+HEAR_S: Final = 2.0  # then it looks whether the task has ended without a word
+REPORT_S: Final = 1.0  # from the end of a run to that of its task
+END: Final = b""  # else a word is the content type of a part, a line feed, and its bytes
+
+
+@attrs.frozen
+class Part:
+    """What a task has handed out by ``current().stream``, as its codec has made it."""
+
+    data: bytes
+    content_type: str
+
+
+@attrs.frozen
+class Ear:
+    """last: number of the last word that was heard. ends_within: so many seconds are waited for the end of the task,
+    which seems near; None: it goes on."""
+
+    id: bytes
+    topic: tuple[str, str]
+    last: int = 0
+    ends_within: float | None = None
+
+
+@attrs.frozen
+class StreamPage:
+    """What a task has handed out since the page before.
+
+    Attributes:
+        parts: may be none.
+        end: the state in which the task has ended; None: more may come.
+    """
+
+    parts: list[Part]
+    end: str | None
+    _ear: Ear = attrs.field(repr=False)
+
+
+def to_word(part: Part) -> bytes:
+    return part.content_type.encode() + b"\n" + part.data
+
+
+def from_word(word: bytes) -> Part:
+    content_type, _, data = word.partition(b"\n")
+    return Part(data, content_type.decode(errors="replace"))
+
+
+def next_page(verbs: Verbs, id: TaskId, after: StreamPage | None, timeout: float | None) -> Verb[StreamPage]:
+    """See ``Verbs.streamed``."""
+    raw, end = to_bytes("id", id), None
+    if after is None:
+        task = yield from verbs.get(raw, parts=0, timeout=timeout)  # who may not see it may not listen
+        ear = Ear(verbs.random.bytes(len(raw)), (task.queue, task.id))
+        if task.ended:
+            return StreamPage([], task.state, ear)
+    elif isinstance(after, StreamPage):
+        ear = after._ear
+    else:
+        raise InvalidRequest.of("after", after, "must be what the call before has returned")
+    if ear.ends_within is not None:
+        try:
+            end = (yield from verbs.wait(raw, ear.ends_within)).state
+        except WaitTimeout:
+            pass  # it runs again, or later
+    wait = HEAR_S if after is not None and end is None else 0
+    heard = yield from verbs.hear(ear.id, [ear.topic], ear.last, wait, timeout=timeout)
+    if end is not None:
+        yield from verbs.hear(ear.id, [], heard.last, timeout=timeout)
+    words = [word for _queue, _id, word in heard.words]
+    ends_within = 0 if not words else REPORT_S if words[-1] == END else None
+    ear = attrs.evolve(ear, last=heard.last, ends_within=ends_within)
+    return StreamPage([from_word(word) for word in words if word != END], end, ear)
