@@ -111,7 +111,7 @@ def test_one_becomes_three_after_one_restart(ground: Ground) -> None:
     alone = ground.broker({"node": {"id": "n1"}, **SETTINGS}, "n1")
     alone.start_ready()
     with Client(alone.address) as client:
-        ids = [client.submit("echo", b"%d" % number).id for number in range(50)]
+        ids = [client.submit("echo", b"%d" % number, queue="old").id for number in range(50)]
     alone.stop()
     copy = shutil.copytree(alone.data, ground.folder / "copy", ignore=shutil.ignore_patterns(NEAR_NAME))
     (ground.folder / "secret").write_text(uuid.uuid4().hex + uuid.uuid4().hex)
@@ -124,13 +124,30 @@ def test_one_becomes_three_after_one_restart(ground: Ground) -> None:
     first.argv = [*EAGER, *first.argv[len(EAGER) :]]
     ground.processes.append(first)
     first.start_ready()
-    assert "n2 and n3 vote; 1 node may fail" in add(new, first)
-    first.kill()
-    with Client([node.address for node in new]) as client:
-        assert client.submit("echo", b"x").outcome == "created"
-        assert {client.get(id).state for id in ids} == {"pending"}
-    shutil.rmtree(first.data)
-    shutil.copytree(copy, first.data)
-    first.start()
-    assert first.wait(60) != 0, "a copy from before the growth leads beside the others"
-    assert "older copy of its data directory" in first.tail()
+    worker = ground.worker(first.address, "tq.samples")
+    worker.start()
+    with Client(first.address) as early:
+        assert early.wait(early.submit("echo", b"x").id, 30).result == b"x"
+        assert "n2 and n3 vote; 1 node may fail" in add(new, first)
+        assert early.wait(early.submit("echo", b"y").id, 30).result == b"y"
+        worker.pause()  # so that it finds the image before the others
+        first.kill()
+        with Client([node.address for node in new]) as client:
+            assert client.submit("echo", b"x", queue="old").outcome == "created"
+            assert {client.get(id).state for id in ids} == {"pending"}
+        shutil.rmtree(first.data)
+        shutil.copytree(copy, first.data)
+        first.start()
+        assert first.wait(60) != 0, "a copy from before the growth leads beside the others"
+        assert "older copy of its data directory" in first.tail()
+
+        shutil.rmtree(first.data)
+        shutil.copytree(copy, first.data)
+        image = Broker(ground.folder, SETTINGS, "n1", ports)  # with its configuration, it hears nobody
+        ground.processes.append(image)
+        image.start_ready()
+        worker.resume()
+        id = early.submit("echo", b"z").id
+        with Client([node.address for node in new]) as client, Client(image.address) as stranger:
+            assert client.wait(id, 60).result == b"z", "who has seen the cluster stays with it"
+            assert stranger.workers() == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import threading
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,6 +17,7 @@ from tests.hosts.cluster import SHORT, ask
 from tests.hosts.network import Host, Network, why_not
 from tq import Client
 from tq.bench.processes import TQ
+from tq.broker.listeners.addresses import NEAR_NAME
 from tq.errors import TqError
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
@@ -99,8 +101,8 @@ class Machines:
 
 @pytest.mark.timeout(600)
 def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
-    """No accepted task is lost, and a client keeps the address of a machine that has died."""
-    accepted: list[bytes] = []
+    """All accepted tasks are done, and a client and a worker keep the address of a machine that has died."""
+    accepted: list[str] = []
     stop = threading.Event()
     with Network(tmp_path) as network:
         machines = Machines(network, tmp_path)
@@ -120,8 +122,8 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
                     except TqError:
                         continue  # not accepted, or nobody knows: then it is not counted
 
-        def nodes() -> dict[str, str]:
-            with machines.client("broker3") as client:
+        def nodes(at: str = "broker3") -> dict[str, str]:
+            with machines.client(at) as client:
                 return {
                     node["address"].partition(":")[0]: node["standing"] for node in client.cluster_status()["nodes"]
                 }
@@ -130,30 +132,50 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
             return {f"broker{number}": "votes" for number in numbers}
 
         first.call(submit_alone)
+        first.processes[0].stop()
+        image = shutil.copytree(tmp_path / "broker1", tmp_path / "image", ignore=shutil.ignore_patterns(NEAR_NAME))
+        machines.type("systemctl start tq-broker")
         machines.follow("From one node to three")
         assert desk.call(nodes) == vote(1, 2, 3)
+        worker = desk.process("worker", [*TQ, "worker", "tq.samples", "--brokers", "broker2:7379"], machines.access)
+        worker.start()
         loading = threading.Thread(target=desk.call, args=(load,))
         loading.start()
         try:
             machines.follow("Add nodes")
             assert desk.call(nodes) == vote(1, 2, 3, 4, 5)
             machines.follow("Remove nodes")
-            machines.lose("broker4", "broker5")
+            for name in ("broker4", "broker5"):
+                machines.hosts[name].processes[0].stop()
             *lines_before, remove = lines("Replace a machine")
             for line in lines_before:
                 machines.type(line)
             machines.lose("broker2")
             machines.type(remove)
             assert desk.call(nodes) == vote(1, 3, 6)
+
+            first.processes[0].kill()
+            first.run("sh", "-ec", f"rm -r /var/lib/tq/* && cp -a {image}/. /var/lib/tq")
+            first.processes[0].start()
+            assert first.processes[0].wait(60) != 0, "an image from when it was alone leads beside the others"
+            assert "older copy of its data directory" in first.processes[0].tail()
+
+            for old, back in (("n1", "broker4"), ("broker3", "broker5")):
+                machines.type("systemctl start tq-broker", back)
+                machines.type(f"tq cluster add {back}")
+                assert (tmp_path / back / "lost-1").is_dir()
+                machines.type(f"tq cluster remove {old}")
+            machines.lose("broker1", "broker3")
+            assert desk.call(nodes, "broker6") == vote(4, 5, 6)
             count = len(accepted)
-            eventually("the load goes on", lambda: len(accepted) > count, first.processes[0])
+            eventually("the load goes on", lambda: len(accepted) > count, worker)
         finally:
             stop.set()
             loading.join()
 
-        def states() -> set[str]:
+        def results() -> set[bytes | None]:
             with machines.client("broker6") as client:
-                return {client.get(id).state for id in accepted}
+                return {client.wait(id, 60).result for id in accepted}
 
-        assert desk.call(states) == {"pending"}
+        assert desk.call(results) == {b"x"}
     assert len(accepted) > 10

@@ -474,7 +474,8 @@ class ClientCore:
             self._addresses.prefer(event.leader, self._clock.monotonic_ms())
             self._leave()
         elif kind is m.Nodes:
-            self._addresses.learn(event.addresses)
+            assert self.cluster_id is not None, "HELLO is answered first"
+            self._addresses.learn(event, self.cluster_id)
         else:
             self.saw(getattr(event, "index", 0))
             self._has_answered = True
@@ -486,6 +487,7 @@ class ClientCore:
                 self._fill()
 
     def _greeted(self, hello: m.HelloReply) -> None:
+        self._addresses.told.check(hello)
         if self.cluster_id is not None and hello.cluster_id != self.cluster_id:
             self.seen = [0]
             for call in self._queue:

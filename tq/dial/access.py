@@ -14,7 +14,7 @@ from tq import saved
 from tq.auth import api_keys, logins, passwords
 from tq.errors import ConfigError, InvalidRequest
 from tq.leaks import key_in
-from tq.protocol.addresses import Address, is_secure, parse, show, users
+from tq.protocol.addresses import Address, Told, is_secure, parse, show, users
 
 if TYPE_CHECKING:
     from tq.dial.tls import Tls
@@ -26,7 +26,7 @@ Key = str | os.PathLike[str]
 class Access:
     """
     Attributes:
-        addresses: that were given. told: those of the nodes, as the cluster told last. tls: None in plain text.
+        addresses: that were given. told: what the cluster has said of its nodes. tls: None in plain text.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Access:
     ) -> None:
         """See ``ClientBase``. Raises InvalidRequest, ConfigError."""
         self.addresses = parse(brokers)
-        self.told: list[Address] = []
+        self.told = Told()
         self.tls: Tls | None = None
         self._insecure = insecure
         self._key = api_key if api_key is not None else _key_of_addresses(brokers) or _key_of_environment()

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+import attrs
+
 from tq import limits
 from tq.errors import InvalidRequest
+from tq.protocol.messages import HelloReply, Nodes
+from tq.protocol.peer import ALONE, Lost
 
 Address = tuple[str, int]
 """Host and port; of a socket in the file system ``unix:PATH`` and 0."""
@@ -79,6 +83,22 @@ def show(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+@attrs.define
+class Told:
+    """By the cluster, last. addresses: of its nodes. several: its id, once more than one of them have voted."""
+
+    addresses: list[Address] = attrs.field(factory=list)
+    several: bytes | None = None
+
+    def check(self, hello: HelloReply) -> None:
+        """Raises Lost: what it accepts would be lost, as no cluster goes back to one voter."""
+        if hello.cluster_id == self.several and ALONE in hello.features:
+            raise Lost(
+                f"{hello.node} runs alone, on an older copy of its data directory from before its cluster got more "
+                "nodes: stop it. If the copy is to take the place of the cluster, restart this program"
+            )
+
+
 class Addresses:
     """Round robin over the given addresses; a hint is tried once, first, even if nobody gave it. When all were tried in
     vain, those follow at which the cluster has its nodes now: all that were given may be gone for good.
@@ -87,10 +107,10 @@ class Addresses:
     and if it does not, it is left alone for a while.
     """
 
-    def __init__(self, known: list[Address], told: list[Address] | None = None) -> None:
-        """told: by the cluster; may be shared."""
+    def __init__(self, known: list[Address], told: Told | None = None) -> None:
+        """told: may be shared."""
         self._known = known
-        self._told = [] if told is None else told
+        self.told = told or Told()
         self._tried = 0  # of the given ones, since one was good
         self._rest: list[Address] = []  # of those that were told, in this round
         self._next = 0
@@ -106,7 +126,7 @@ class Addresses:
     @property
     def has_others(self) -> bool:
         """Than one."""
-        return len(self._known) > 1 or bool(self._told)
+        return len(self._known) > 1 or bool(self.told.addresses)
 
     def take(self) -> Address:
         """The address to try now."""
@@ -118,21 +138,23 @@ class Addresses:
             self._tried += 1
             if self._tried >= len(self._known):
                 self._tried = 0
-                self._rest = [one for one in self._told if one not in self._known]
+                self._rest = [one for one in self.told.addresses if one not in self._known]
         return address
 
-    def learn(self, texts: Iterable[str]) -> None:
+    def learn(self, nodes: Nodes, cluster_id: bytes) -> None:
         """A broker that is good told where the nodes are. Who was given addresses of this machine alone keeps to it:
         there may be no TLS on the way, or a tunnel."""
         self._tried, self._rest = 0, []
+        if nodes.several:
+            self.told.several = cluster_id
         try:
-            told = [parse_one(text) for text in texts]
+            told = [parse_one(text) for text in nodes.addresses]
         except InvalidRequest:
             return  # the broker's slip
         if all(map(_is_here, self._known)):
             told = [address for address in told if _is_here(address)]
         if not self._known[0][0].startswith(UNIX):
-            self._told[:] = told
+            self.told.addresses = told
 
     def is_strange(self, address: Address) -> bool:
         """Only a broker named it."""

@@ -1259,10 +1259,12 @@ class Event(Message):
 
 @attrs.frozen
 class Nodes(Message):
-    """Where clients reach the nodes of the cluster: after HELLO, and when that changes, to who names the feature."""
+    """Where clients reach the nodes of the cluster: after HELLO, and when that changes, to who names the feature.
+    several: more than one of them vote, which stays so."""
 
     TYPE = 0x43
     addresses: Annotated[list[str], f.many(f.text(256), 64)]
+    several: Annotated[bool, f.flag] = False
 
 
 @attrs.frozen

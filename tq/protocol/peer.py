@@ -14,6 +14,7 @@ CONNECT_MS: Final = 5_000  # to get a connection
 HELLO_MS: Final = 5_000  # to get the answer to HELLO
 HELLO_RID: Final = 0
 NODES: Final = "nodes"  # a feature of clients: they take the message of that name
+ALONE: Final = "alone"  # one of brokers: this node is the only one that votes
 QUIET_MS: Final = 5_000  # silence after which a broker that owes an answer is asked (PING)
 QUIET_IDLE_MS: Final = 60_000  # the same of one that owes nothing: its end of the connection must not be closed
 PAUSE_MS: Final = 10_000  # behind such a pause, the connection may be forgotten on the way: by a NAT, a balancer

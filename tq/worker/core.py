@@ -136,7 +136,6 @@ class WorkerCore:
         self.told: m.RegisterReply | None = None
         self.failure: TqError | None = None  # why the worker cannot go on
         self.leader: str | None = None  # named by a broker that is not it
-        self.nodes: list[str] = []  # of the cluster, as it told last
         self.answers = 0  # that were no errors; the shell sees from it that a broker serves us
         self.notes: list[tuple[str, dict[str, Any]]] = []  # for the log: event, values
         self._settings = settings
@@ -239,8 +238,6 @@ class WorkerCore:
         elif isinstance(message, m.GoAway):
             self.leader = message.leader
             self._leave_ms = now_ms + LEAVE_MS
-        elif isinstance(message, m.Nodes):
-            self.nodes = message.addresses
 
     # ---- time and messages -------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ import trio
 from tq.dial.access import Access
 from tq.errors import TqError
 from tq.protocol.addresses import STRANGE_MS, Addresses, backoff_ms
-from tq.protocol.messages import RememberReply
+from tq.protocol.messages import Nodes, RememberReply
 from tq.protocol.outcomes import Said
 from tq.protocol.peer import CONNECT_MS, Lost
 from tq.worker.attempts.asides import TOGETHER
@@ -235,6 +235,7 @@ class Shell:
         core = self._core
         try:
             hello = await connection.greet(self._client)
+            self._addresses.told.check(hello)
         except Lost as lost:
             return str(lost)
         except TqError as error:
@@ -255,10 +256,11 @@ class Shell:
                         core.received(message)
                         if message.__class__ is RememberReply and len(message.items) >= TOGETHER:
                             await self._let_run()
+                        elif message.__class__ is Nodes:
+                            self._addresses.learn(message, hello.cluster_id)
                     self._turn_now()
         except* Lost as group:
             reason = _first(group)
-        self._addresses.learn(core.nodes)
         return reason
 
     async def _let_run(self) -> None:

@@ -4,6 +4,7 @@ import pytest
 
 from tq.errors import InvalidRequest
 from tq.protocol.addresses import BACKOFF_MS_MAX, BACKOFF_MS_MIN, Addresses, backoff_ms, parse, show
+from tq.protocol.messages import Nodes
 
 
 @pytest.mark.parametrize(
@@ -40,17 +41,17 @@ def test_a_hint_is_tried_once_and_first() -> None:
 def test_where_the_cluster_is_now_is_tried_when_all_that_were_given_have_failed() -> None:
     addresses = Addresses(parse("a:1,b:2"))
     assert addresses.take() == ("a", 1)
-    addresses.learn(["b:2", "c:3", "d:4"])
+    addresses.learn(Nodes(["b:2", "c:3", "d:4"]), bytes(16))
     assert [addresses.take() for _ in range(5)] == [("b", 2), ("a", 1), ("c", 3), ("d", 4), ("b", 2)]
-    addresses.learn(["e:5"])  # one was good
-    addresses.learn(["not an address:"])
+    addresses.learn(Nodes(["e:5"]), bytes(16))  # one was good
+    addresses.learn(Nodes(["not an address:"]), bytes(16))
     assert [addresses.take() for _ in range(4)] == [("a", 1), ("b", 2), ("e", 5), ("a", 1)]
 
 
 @pytest.mark.parametrize(("given", "learned"), [("127.0.0.1:1", 1), ("localhost:1", 1), ("unix:/run/tq", 0)])
 def test_who_was_given_addresses_of_this_machine_learns_no_others(given: str, learned: int) -> None:
     addresses = Addresses(parse(given))
-    addresses.learn(["broker4:7379", "127.0.0.1:2"])
+    addresses.learn(Nodes(["broker4:7379", "127.0.0.1:2"]), bytes(16))
     assert [addresses.take() for _ in range(2 + learned)] == [
         *parse(given),
         *[("127.0.0.1", 2)] * learned,

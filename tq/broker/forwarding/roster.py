@@ -35,6 +35,7 @@ class Roster:
         self.on_move: Callable[[], None] = _nothing
         self._moved: dict[str, tuple[PeerEntry, tuple[str, ...]]] = {}  # and what the log said before
         self._told: dict[Asker, None] = {}
+        self._are_several = False
         self.look()
 
     def look(self) -> None:
@@ -50,11 +51,12 @@ class Roster:
                 known[id] = self._moved[id][0]
         if self.own is not None:
             known[self.own.id] = self.own
-        before = list(self.nodes)
+        before = self._message()
         self.nodes[:] = [known[id] for id in ids if id in known]
         self.others[:] = [id for id in ids if id != self._config.node.id]
         self.voters[:] = voting.peers
-        if self.nodes != before:
+        self._are_several |= len(voting.voters) > 1 and voting.listed_index <= self._node.committed.index
+        if self._message() != before:
             for asker in list(self._told):  # one that cannot take it is closed, and leaves
                 self._tell(asker)
 
@@ -98,4 +100,7 @@ class Roster:
 
     def _tell(self, asker: Asker) -> None:
         if self.nodes:
-            asker.send(Nodes([entry.client for entry in self.nodes]))
+            asker.send(self._message())
+
+    def _message(self) -> Nodes:
+        return Nodes([entry.client for entry in self.nodes], self._are_several)

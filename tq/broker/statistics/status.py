@@ -21,6 +21,7 @@ from tq.cron import tzdata_version
 from tq.errors import Unsupported
 from tq.machine.commands import Remember
 from tq.protocol import messages as m
+from tq.protocol.peer import ALONE
 from tq.version import VERSION
 from tq.words import NODE_KEYS, NodeStanding
 
@@ -60,10 +61,11 @@ class Status:
 
     def hello(self, rid: int) -> m.HelloReply:
         context = self._context
+        alone = [ALONE] if context.node.voting.alone else []
         return m.HelloReply(
             rid,
             m.PROTOCOL_VERSION,
-            ["events", "bulk", "explain", "queues", "slots", *self._later_features()],
+            ["events", "bulk", "explain", "queues", "slots", *self._later_features(), *alone],
             BOUNDS,
             context.config.retention.tombstone_keep_ms,
             context.cluster_id,

@@ -219,7 +219,7 @@ class Wire:
         except TqError as error:
             raise Lost(error.message) from error
         try:
-            greeted(self.ask(answer_s, hello(client, auth)))
+            access.told.check(greeted(self.ask(answer_s, hello(client, auth))))
         except (Lost, TqError) as error:
             self.close()
             raise Lost(str(error)) from error
