@@ -174,6 +174,7 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, wi
         steps.tasks(b"c" * 16, "allowed", [UUID(child).bytes]),
         steps.sleep(b"d" * 16, 3 * 86_400_000, None),
         steps.result(b"e" * 16, "think", 7, "application/json", f'"{long}"'.encode()),
+        steps.tasks(b"f" * 16, "delivered", [UUID(child).bytes], 0, is_open=True),
     ]
     items = [[UUID(id).bytes, int(grant["fence"]), at, row, None, False] for at, row in enumerate(rows)]
     with Wire(web.brokers) as wire:
@@ -182,8 +183,15 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, wi
     page.set_viewport_size({"width": width, "height": 800})
     page.goto(f"/tasks/{id}")
     shown = page.locator(".steps tbody tr")
-    assert [text.split()[0] for text in shown.all_inner_texts()] == ["charge", long, "allowed", "sleep", "think"]
-    for at, word in enumerate(["receipt", "shop.Away", "pending", "goes on in 2 days", "x" * 70]):
+    assert [text.split()[0] for text in shown.all_inner_texts()] == [
+        "charge",
+        long,
+        "allowed",
+        "sleep",
+        "think",
+        "delivered",
+    ]
+    for at, word in enumerate(["receipt", "shop.Away", "pending", "goes on in 2 days", "x" * 70, "timed out"]):
         assert word in " ".join(shown.nth(at).inner_text().replace("\xa0", " ").split())
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     assert page.locator("main img").count() == 0

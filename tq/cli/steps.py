@@ -29,11 +29,11 @@ def steps_of(client: Any, id: str) -> list[Any]:
             return joined(found)
 
 
-def describe(here: World, steps: list[Any]) -> None:
-    """Those of a task, if there are any."""
+def describe(here: World, steps: list[Any], ended_at: float | None) -> None:
+    """Those of a task, if there are any. ended_at: of the task."""
     if not steps:
         return
-    rows = [_row(step, here.now()) for step in steps]
+    rows = [_row(step, ended_at or here.now()) for step in steps]
     if here.is_terminal():
         show.put(here)
         show.rows(here, Format.TABLE, rows, [name for name in SHOWN if any(row[name] for row in rows)])
@@ -48,7 +48,9 @@ def _row(step: Any, now: float) -> dict[str, Any]:
     took = "" if step.ended_at is None else times.span(max(0.0, min(now, step.ended_at) - step.started_at))
     if step.outcome == "cut_off":
         result = "cut off by a time-out"
-    elif step.kind == "sleep" and step.ended_at is not None and step.ended_at > now:
+    elif step.has_timed_out(now):
+        result = "timed out"
+    elif step.outcome is None and step.ended_at is not None and step.ended_at > now:
         result = f"until {times.moment(step.ended_at)}"
     return {
         "step": step.name,

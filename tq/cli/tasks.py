@@ -126,14 +126,14 @@ def _print(here: World, output: Format, info: Any, remembered: list[Any], verbos
         row |= _of_celery(info)
     if here.is_terminal():
         _describe(here, info, row, verbose)
-        steps.describe(here, remembered)
+        steps.describe(here, remembered, info.ended_at)
         return
     show.record(here, output, row, _fields(info))
     for attempt in row["history"]:
         parts = [f"{name} {show.cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]]
         echo("past\t" + "\t".join(parts))
     _errors(info, verbose)
-    steps.describe(here, remembered)
+    steps.describe(here, remembered, info.ended_at)
 
 
 def _fields(info: Any) -> tuple[str, ...]:

@@ -50,6 +50,11 @@ class StepInfo:
     tasks: tuple[str, ...] = ()
     undo: str | None = None
 
+    def has_timed_out(self, until: float) -> bool:
+        """It is a wait whose time was over, and the function has not gone on after it. until: now, or when its task
+        has ended."""
+        return self.kind == "task" and self.outcome is None and self.ended_at is not None and self.ended_at <= until
+
 
 @attrs.frozen
 class StepPage:

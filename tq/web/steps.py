@@ -134,6 +134,8 @@ def _end(step: StepInfo, tasks: Mapping[str, TaskInfo], now: float) -> float:
 
 
 def _state(step: StepInfo, task: TaskInfo | None, now: float) -> str:
+    if step.has_timed_out(now) and not (task and task.ended_at and task.ended_at <= (step.ended_at or 0)):
+        return "expired"
     if task is not None:
         return task.state
     if step.outcome is not None:

@@ -290,6 +290,16 @@ STEPS = [
 ]
 
 
+@pytest.mark.parametrize(
+    ("ended_at", "said"),
+    [(None, "timed out"), (NOW - 5.0, "timed out"), (NOW - 20.0, "until 1970-01-12T13:46:30.000Z")],
+)
+def test_status_says_that_a_wait_has_timed_out(ended_at: float | None, said: str) -> None:
+    waited = StepPage([StepInfo("1", "task", "delivered", NOW - 60.0, NOW - 10.0, tasks=(ID,))], None)
+    shown = run(FakeClient(steps=waited, get=task(ended_at=ended_at)), "status", ID).stdout
+    assert f"step\tdelivered\tresult {said}\t" in shown
+
+
 def test_status_says_what_a_task_remembers() -> None:
     client = FakeClient(steps=StepPage(STEPS, None))
     shown = run(client, "status", ID, terminal=True, size=(120, 24)).stdout.splitlines()
