@@ -210,6 +210,7 @@ class Simulation:
             running = {worker.name: worker.running for worker in self._workers if worker.running}
             raise WaitTimeout(
                 f"not {what} after {timeout:g} s: {counts or 'no live tasks'}, running at {running or 'no worker'}"
+                "; timeout= lets more time pass"
             )
 
     def _count(self, state: State) -> int:

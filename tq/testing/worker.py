@@ -7,6 +7,7 @@ process of their own run as plain ones.
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
@@ -29,6 +30,7 @@ from tq.testing.world import KEEP_ALIVE_MS, MONOTONIC_START_MS, World
 from tq.verdicts import Stopped
 from tq.words import COMPLETE, FAIL
 from tq.worker.attempts.job import Job
+from tq.worker.context import working
 from tq.worker.core import Settings, State, WorkerCore
 from tq.worker.handlers import Handlers
 from tq.worker.middleware import check, dressed
@@ -103,6 +105,8 @@ class Worker:
         )  # fmt: skip
         self._beat_ms: int | None = None  # when the next is due; None: no session
         self._beat_session: bytes | None = None  # of the one that is not answered
+        test = threading.get_ident()
+        self._stack.enter_context(working(lambda: bool(self.core.jobs.running) and threading.get_ident() != test))
         world.actors.append(self)
 
     def __repr__(self) -> str:

@@ -382,24 +382,22 @@ def waiting(endless_for: bytes | None = None) -> Iterator[None]:
         context.waits -= 1
 
 
-class _Workers:
-    """Those that run in this process."""
-
-    count = 0
+_workers: Final[list[Callable[[], bool]]] = []
 
 
 @contextmanager
-def working() -> Iterator[None]:
-    """Round a worker: steps where no handler runs are refused meanwhile."""
-    _Workers.count += 1
+def working(is_meant: Callable[[], bool] = lambda: True) -> Iterator[None]:
+    """Round a worker: steps where no handler runs are refused meanwhile. is_meant: asked at each, if the process has
+    other things to do, as a test has."""
+    _workers.append(is_meant)
     try:
         yield
     finally:
-        _Workers.count -= 1
+        _workers.remove(is_meant)
 
 
 def is_worker() -> bool:
-    return _Workers.count > 0
+    return any(is_meant() for is_meant in tuple(_workers))
 
 
 def current() -> Context:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 import trio
 
-from tq import App, Fatal, WaitTimeout, Workflow, current, sleep, step
+from tq import App, Fatal, Retry, TaskFailed, WaitTimeout, Workflow, current, sleep, step
 from tq.testing import crash_at_each_step, crashes, memory_broker
 
 app = App()
@@ -174,3 +175,23 @@ async def numbers_its_branches() -> None:
 def test_branches_that_may_swap_their_results_are_found() -> None:
     with pytest.raises(AssertionError, match=r"call step new_number with equal arguments.*step\(key="):
         crash_at_each_step(numbers_its_branches)
+
+
+@app.task(retry=Retry(max_attempts=1))
+def pays_in_a_thread_of_its_own() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(charge_here, "o", 1).result()
+
+
+@app.task
+async def takes_a_day() -> None:
+    await trio.sleep(86_400)
+
+
+def test_a_step_that_no_task_can_remember_is_refused_as_by_a_real_worker() -> None:
+    with memory_broker() as broker:
+        broker.run(app)
+        takes_a_day.submit()
+        with pytest.raises(TaskFailed, match="NotInHandler: step charge_here was called where no handler runs"):
+            pays_in_a_thread_of_its_own.submit().result()
+        assert charge_here("o", 1) == "o 1", "the test itself may"
