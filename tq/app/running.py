@@ -36,7 +36,9 @@ from tq.worker.context import Context
 if TYPE_CHECKING:
     from tq.app.app import App
 
-_NO_ASYNCIO: Final = re.compile("^(no running event loop|trio.run received unrecognized yield message)")
+_NO_ASYNCIO: Final = re.compile(
+    "^(no running event loop|There is no current event loop|trio.run received unrecognized yield message)"
+)
 _NOTHING: Final = (None, type(None), Any)
 """Types of results for which None is no bytes at all."""
 _OF_GROUP: Final = {"stop": FOLLOWED + "!", "skip": FOLLOWED + LEFT_OUT, "keep": FOLLOWED + KEPT}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
 import anyio
@@ -110,6 +111,17 @@ def test_a_short_sleep_is_slept_here(broker: MemoryBroker, seconds: float) -> No
     """Also one until a time that is over."""
     assert sleeper.submit(seconds).result(timeout=10) == "rested"
     assert done == ["runs", "before", "after"]
+
+
+@app.task
+def rests_for_days() -> None:
+    sleep(timedelta(days=2))
+
+
+def test_a_length_of_time_is_slept_too(broker: MemoryBroker) -> None:
+    handle = rests_for_days.submit()
+    handle.result()
+    assert handle.status().ended_at - handle.status().created_at == pytest.approx(2 * 86_400, abs=1)
 
 
 @app.task

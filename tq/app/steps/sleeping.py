@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Generator
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from tq import steps
@@ -18,7 +18,7 @@ from tq.worker.steps.waits import Awaited
 from tq.world import RealClock
 
 
-def sleep(until: float | datetime) -> Awaitable[None]:
+def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
     """Let the function wait for so many seconds, or until a time: ``await sleep(3 * DAY)``, in a ``def`` without
     ``await``. After some seconds it takes no slot of a worker, and goes on at its time, whatever became of that one.
 
@@ -65,14 +65,16 @@ def _sleeping(one: Operation, for_ms: int | None, until_ms: int | None) -> Acts[
             yield napping(memory, min(left_ms, LOOK_MS) / 1000)
 
 
-def _time(until: float | datetime) -> tuple[int | None, int | None]:
+def _time(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
     """(so long, until when) in ms. Raises InvalidRequest."""
     if isinstance(until, datetime):
         if until.tzinfo is None:
             raise InvalidRequest.of("until", until, "must have a time zone, as datetime.now(UTC) has")
         return None, round(until.timestamp() * 1000)
+    if isinstance(until, timedelta):
+        until = until.total_seconds()
     if not isinstance(until, (int, float)) or not -1e9 < until < 1e9:
-        raise InvalidRequest.of("seconds", until, "must be a number of seconds, or a datetime")
+        raise InvalidRequest.of("seconds", until, "must be a number of seconds, a timedelta, or a datetime")
     return max(0, round(until * 1000)), None  # what is left until a time may be over when the function runs again
 
 

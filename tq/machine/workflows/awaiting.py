@@ -42,7 +42,7 @@ _MAY_BE_AWAITED: Final = t.HAS_CHILDREN | t.IN_GROUP | t.LIMITED
 NO_PROGRESS: Final = [
     "NoProgress",
     "the function waits again, but not one of its runs asked for what the one before had waited for: its steps "
-    "have other arguments each time",
+    "have other arguments each time. Say what they are known by: step(key=...)",
     "",
 ]
 
