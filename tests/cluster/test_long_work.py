@@ -91,7 +91,7 @@ def test_orders_are_paid_once_whoever_dies(
         eventually("those without an answer take no worker", lambda: unanswered <= waiting(), second, END_SECONDS_MAX)
         deliver("late")
         for number in range(EACH):
-            delivered.handle(f"lost-{number}").fail("lost")
+            delivered.handle(key=f"lost-{number}").fail("lost")
             handles[f"cancelled-{number}"].cancel()
         eventually("a sleep is over", lambda: ["late-0"] in services.of("ask_for_review"), second, END_SECONDS_MAX)
         second.kill()

@@ -35,7 +35,7 @@ class Customer:
         self._placed += 1
         order, id = f"{self._by}/{self._placed}", str(uuid.UUID(bytes=work.new_id(self._draw)))
         plan = self._draw.choices(PLANS, (7, 1, 1, 1))[0]
-        promise = orders.delivered.handle(order).id
+        promise = orders.delivered.handle(key=order).id
         orders.LEDGER.write("ordered", order=order, id=id, plan=plan, promise=promise)
         if self._draw.random() < 0.2:
             self._answers.give(self._client, promise, lambda text: orders.delivered.complete(order, text))

@@ -57,5 +57,5 @@ def plain(path: str) -> int:
 
 allowed = app.promise("allowed", bool, queue="support", expires_in=60)
 assert_type(allowed.task("May I?").submit().result(), bool)
-assert_type(allowed.handle("order-17"), TaskHandle[bool])
+assert_type(allowed.handle(key="order-17"), TaskHandle[bool])
 allowed.complete("order-17", True)

@@ -19,7 +19,7 @@ from tq.errors import (
     TqError,
 )
 from tq.loops import loop_here
-from tq.words import QUESTION_HEADERS, end_error
+from tq.words import KEY_HEADER, QUESTION_HEADERS, end_error
 from tq.worker.context import waiting
 
 if TYPE_CHECKING:
@@ -249,7 +249,9 @@ class TaskHandle(Shared, Generic[T]):
         try:
             value: T = self._decode(info)
         except InvalidRequest as wrong:  # of a promise: whoever answered first could not know what it must be
-            raise InvalidRequest(f"{info.type} {info.id}: {wrong.message}", detail=wrong.detail) from wrong
+            mend = f"\nTo replace this answer: tq purge {info.id}, answer again, and retry who has failed by it"
+            said = f"{info.type} {info.id}: {wrong.message}{mend if KEY_HEADER in info.headers else ''}"
+            raise InvalidRequest(said, detail=wrong.detail) from wrong
         return value
 
     def _raise_refusal(self) -> None:

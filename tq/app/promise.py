@@ -27,6 +27,7 @@ from tq.app.values.schemas import schema_of
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
 from tq.client.specs import TaskSpec
+from tq.errors import InvalidState
 from tq.words import ANSWER_HEADER, KEY_HEADER
 
 if TYPE_CHECKING:
@@ -88,10 +89,10 @@ class Promise(Shared, Generic[R]):
             InvalidRequest: the question or the key cannot be carried.
         """
         asked = {} if question is None else {"question": question}
-        return self.question(key).task(**asked)
+        return _Asked(self.question(key).task(**asked).nodes)
 
-    def handle(self, key: str) -> TaskHandle[R]:
-        """Of the one with this key, whether it is there yet or not. Nothing is asked."""
+    def handle(self, *, key: str) -> TaskHandle[R]:
+        """Of the one with this key, whether it is there yet or not. Nothing is asked. By an id: ``app.handle``."""
         return self._question.handle(promise_id(self.queue, self.name, key))
 
     def complete(self, key: str, result: R) -> bool:
@@ -122,6 +123,12 @@ class Promise(Shared, Generic[R]):
         """(content type, bytes). Raises InvalidRequest."""
         definition = self._question.definition
         return definition.codec.encode(result, definition.result_hint)
+
+
+class _Asked(Workflow[R]):
+    def __bool__(self) -> bool:
+        """A forgotten ``await`` would be a yes."""
+        raise InvalidState(f"{self.name}.task() is the question, not its answer: await it, or call its result()")
 
 
 class _Question(BoundTask[..., Any]):

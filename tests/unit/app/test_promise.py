@@ -61,19 +61,41 @@ def test_who_names_a_key_may_be_first_or_second() -> None:
     assert delivered.complete("order-1", ANA)
     assert delivered.task(key="order-1").submit().result() == ANA
     asked = delivered.task("By whom?", key="order-2").submit()
-    assert asked == delivered.handle("order-2")
+    assert asked == delivered.handle(key="order-2")
     assert delivered.complete("order-2", ANA)
-    assert asked.result() == delivered.handle("order-2").result() == ANA
-    assert delivered.handle("order-1") != delivered.handle("order-2")
+    assert asked.result() == delivered.handle(key="order-2").result() == ANA
+    assert delivered.handle(key="order-1") != delivered.handle(key="order-2")
     assert app.handle(asked.id).result() == ANA
 
 
 def test_an_early_answer_that_does_not_fit_is_named(broker: MemoryBroker) -> None:
-    asked = delivered.handle("order-3")
+    asked = delivered.handle(key="order-3")
     spec = delivered.question("order-3").spec()
     broker.client.complete(spec, b'{"name": "ana"}', content_type="application/json")
     with pytest.raises(InvalidRequest, match=f"^delivered {asked.id}: the result: Delivery has no field name"):
         asked.result()
+
+
+@app.task
+def waits_for_the_carrier(order: str) -> str:
+    return delivered.task(key=order).result().signature
+
+
+def test_an_early_answer_that_does_not_fit_can_be_replaced(broker: MemoryBroker) -> None:
+    broker.client.complete(delivered.question("order-4").spec(), b'{"sig": 1}', content_type="application/json")
+    broker.worker(app)
+    handle, id = waits_for_the_carrier.submit("order-4"), delivered.handle(key="order-4").id
+    with pytest.raises(TaskFailed, match=f"To replace this answer: tq purge {id}, answer again, and retry"):
+        handle.result()
+    broker.client.purge(id)
+    assert delivered.complete("order-4", ANA)
+    handle.retry()
+    assert handle.result() == "ana"
+
+
+def test_a_question_is_not_taken_for_a_yes() -> None:
+    with pytest.raises(InvalidState, match=r"allowed.task\(\) is the question, not its answer: await it"):
+        bool(allowed.task("May I?"))
 
 
 @app.task

@@ -150,5 +150,5 @@ def _purge(entry: Entry, id: bytes) -> list[Any]:
         return [int(task.state), to_wire(needed)]
     if entry.has_read_enough:
         return _too_much(task)
-    bury(entry, task)
+    bury(entry, task, is_named=True)
     return [int(task.state), None]

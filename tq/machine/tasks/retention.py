@@ -32,7 +32,7 @@ from tq.machine.tasks.moves import bury_rows, emit, free_inputs, keep_on, must_l
 from tq.machine.tasks.task import Task
 from tq.machine.workflows import askers, awaiting, dependencies, group, inputs, undo
 from tq.machine.workflows.group import Group
-from tq.spec import Inputs, Spec, later_options
+from tq.spec import PROMISE, Inputs, Spec, later_options
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -58,8 +58,9 @@ def content_hash(spec: Spec) -> bytes:
     return digest.digest()
 
 
-def bury(entry: Entry, task: Task) -> None:
-    """An ended task becomes a tombstone."""
+def bury(entry: Entry, task: Task, *, is_named: bool = False) -> None:
+    """An ended task becomes a tombstone. is_named: somebody has purged this very one. A promise with a key leaves none
+    then, so that a wrong answer can be replaced."""
     txn = entry.txn
     taken: Inputs = ()
     if task.flags & t.HAS_PARENTS:
@@ -72,7 +73,8 @@ def bury(entry: Entry, task: Task) -> None:
     if spec.kept_for is not None:
         txn.delete(Table.KEYS, keys.behind(task.id, spec.kept_for))
     key = keys.idempotency(spec.idempotency_key) if spec.idempotency_key is not None else None
-    put_tombstone(entry, task, content_hash(spec), key)
+    if not (is_named and spec.promise and key is None and task.id.startswith(PROMISE)):
+        put_tombstone(entry, task, content_hash(spec), key)
     bury_rows(entry, task)
     if task.reason == Reason.REPLACED:
         debounce.forget(txn, task.id)
