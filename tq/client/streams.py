@@ -48,11 +48,12 @@ class StreamPage:
     Attributes:
         parts: may be none.
         end: the state in which the task has ended; None: more may come.
+        ear: where the next page goes on.
     """
 
     parts: list[Part]
     end: str | None
-    _ear: Ear = attrs.field(repr=False)
+    ear: Ear = attrs.field(repr=False)
 
 
 def to_word(part: Part) -> bytes:
@@ -73,7 +74,7 @@ def next_page(verbs: Verbs, id: TaskId, after: StreamPage | None, timeout: float
         if task.ended:
             return StreamPage([], task.state, ear)
     elif isinstance(after, StreamPage):
-        ear = after._ear
+        ear = after.ear
     else:
         raise InvalidRequest.of("after", after, "must be what the call before has returned")
     if ear.ends_within is not None:
