@@ -23,6 +23,7 @@ from tests.cluster.processes import SHORT_LEASES, Broker, Ground, eventually, fr
 from tq import AsyncClient, Client, ClientMiddleware, CronSpec, Events, GroupSpec, Session, TaskSpec, limits
 from tq.client.session import completed, released
 from tq.client.specs import Retry, Unique
+from tq.client.streams import Part, to_word
 from tq.errors import (
     Backpressure,
     BatchRefused,
@@ -266,6 +267,21 @@ def test_run_again(kind: Kind, broker: Broker, queue: str) -> None:
             await client.cancel(old.id)
             new = await client.run_again(old.id)
             assert (new.id != old.id, (await client.get(new.id)).payload) == (True, b"x")
+
+    kind.run(scenario)
+
+
+def test_streamed(kind: Kind, broker: Broker, queue: str) -> None:
+    async def scenario() -> None:
+        async with kind.client(broker.address) as client:
+            id = (await client.submit("t", queue=queue)).id
+            early, late = Part(b"early", "text/plain"), Part(b"late\n", "text/plain")
+            await client.tell([(queue, id, to_word(early))])
+            first = await client.streamed(id)
+            await client.tell([(queue, id, to_word(late))])
+            await client.cancel(id)
+            last = await client.streamed(id, first)
+            assert (first.parts, first.end, last.parts, last.end) == ([], None, [late], "cancelled")
 
     kind.run(scenario)
 

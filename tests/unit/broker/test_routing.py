@@ -40,8 +40,14 @@ def test_what_needs_no_leader_is_answered_here(leader: Leader, is_relayed: bool)
 class Node:
     def __init__(self) -> None:
         self.voting = SimpleNamespace(
-            voters=("n1", "n2", "n3"), peers=["n2", "n3"], members=["n1", "n2", "n3"], admitted={}, removed=False
+            voters=("n1", "n2", "n3"),
+            peers=["n2", "n3"],
+            members=["n1", "n2", "n3"],
+            admitted={},
+            removed=False,
+            listed_index=0,
         )
+        self.committed = SimpleNamespace(index=0)
         self.leader_id: str | None = None
         self.leads_term = 0
 
