@@ -164,6 +164,8 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
                 machines.type("systemctl start tq-broker", back)
                 machines.type(f"tq cluster add {back}")
                 assert (tmp_path / back / "lost-1").is_dir()
+                if back == "broker5":
+                    machines.type("tq cluster wait-ready")  # with a spare
                 machines.type(f"tq cluster remove {old}")
             machines.lose("broker1", "broker3")
             assert desk.call(nodes, "broker6") == vote(4, 5, 6)

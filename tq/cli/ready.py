@@ -58,9 +58,7 @@ def missing(found: Status, wanted: int | None, news: int) -> str:
         return str(cluster["waits"])
     if not cluster.get("leader"):
         return "the cluster has no leader"
-    usable = [
-        node for node in nodes if node.get("reachable") and not node.get("joining") and (node.get("lag") or 0) <= news
-    ]
+    usable = [node for node in nodes if node.get("reachable") and _is_settled(node) and (node.get("lag") or 0) <= news]
     count = len(nodes) if wanted is None else wanted
     if len(usable) >= count:
         return ""
@@ -68,3 +66,8 @@ def missing(found: Status, wanted: int | None, news: int) -> str:
         return f"the cluster has {len(nodes)} node{'' if len(nodes) == 1 else 's'}, not {count}"
     late = [node["id"] for node in nodes if node not in usable]
     return f"{len(usable)} of {count} nodes are reachable and up to date; not {', '.join(late)}"
+
+
+def _is_settled(node: dict[str, Any]) -> bool:
+    """It votes, or is not meant to."""
+    return not node.get("joining") or node.get("standing") == "spare"

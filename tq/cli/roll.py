@@ -135,8 +135,9 @@ class Rolling:
             down = [node["id"] for node in nodes if not node["reachable"]]
             way = [f"Start {listed(down)}, or begin there: {self._again([*down, *_ids(left)])}"] if down else []
             fail("\n".join(["the cluster cannot spare a node now, so nothing was done", *_status(self.found), *way]))
-        if len(ids) == 1:
-            say(f"{ids[0]} is the only node: clients and workers wait while it restarts")
+        if len(self._voters) == 1:
+            only = "the only node" if len(ids) == 1 else "the only node that votes"
+            say(f"{self._voters[0]} is {only}: clients and workers wait while it restarts")
         for node in nodes:
             if self.names or node in left:
                 continue
@@ -175,7 +176,7 @@ class Rolling:
         others = _ids([other for other in self.found["nodes"] if other["reachable"] and other is not node])
         if not self._can_spare(node):
             raise Stopped(f"the cluster cannot spare {id} now")
-        if others and self._leads(node):
+        if len(self._voters) > 1 and self._leads(node):
             self.client.transfer_leadership()
         if node["reachable"]:
             self._wait(others)
@@ -216,7 +217,12 @@ class Rolling:
         return bool(node["id"] == self.found["cluster"]["leader"])
 
     def _can_spare(self, node: Node) -> bool:
-        return not node["reachable"] or len(self.found["nodes"]) == 1 or self.found["may_lose"] > 0
+        is_needed = node["reachable"] and node["id"] in self._voters
+        return not is_needed or len(self._voters) == 1 or self.found["may_lose"] > 0
+
+    @property
+    def _voters(self) -> list[str]:
+        return [node["id"] for node in self.found["nodes"] if not node.get("joining")]
 
     def _stop(self, node: Node, why: str, code: int) -> NoReturn:
         """Say how things are, and how to go on."""
@@ -269,10 +275,7 @@ def _status(found: Status) -> list[str]:
     from tq.nodes import headline
     from tq.problems import problems_of
 
-    return [
-        headline(found),
-        *(f"{problem.about}: {problem.text}" for problem in problems_of(found, (), None) if problem.about),
-    ]
+    return [headline(found), *(str(problem) for problem in problems_of(found, (), None) if problem.about)]
 
 
 def _ids(nodes: list[Node]) -> list[str]:

@@ -178,6 +178,12 @@ def test_wait_ready_waits_for_a_leader_and_for_all_nodes() -> None:
     ]
 
 
+def test_a_spare_is_ready_without_a_vote() -> None:
+    joins, spare = (three(n3={"joining": True, "standing": standing}) for standing in ("joins", "spare"))
+    result, paused = wait_ready(joins, spare)
+    assert (result.exit_code, len(paused)) == (0, 1)
+
+
 def test_under_load_a_node_is_ready_that_lags_by_what_came_a_moment_ago() -> None:
     def under_load(commit: int, lag: int) -> dict[str, Any]:
         return three(n1={"commit": commit}, n2={"lag": lag})

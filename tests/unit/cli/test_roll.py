@@ -38,6 +38,7 @@ class Cluster:
             f"n{number}": {"version": "0.2.0", "started": LONG_AGO, "address": f"h{number}:7379"}
             for number in range(1, count + 1)
         }
+        self.spare = ""
         self.asked: list[str] = []
         self.upgrade: Callable[[str], int] = self.restart
 
@@ -59,7 +60,7 @@ class Cluster:
         return self.upgrade(shlex.split(command)[-1])
 
     def transfer(self) -> str:
-        self.leader = next(id for id in reversed(self.nodes) if self.is_up(id) and id != self.leader)
+        self.leader = next(id for id in reversed(self.nodes) if self.is_up(id) and id not in (self.leader, self.spare))
         self.asked.append(f"{self.leader} leads")
         return self.leader
 
@@ -73,7 +74,7 @@ class Cluster:
         return bool(self.nodes[id].get("level_at", 0) <= self.time)
 
     def status(self) -> dict[str, Any]:
-        following = sum(map(self.follows, self.nodes))
+        voters = [id for id in self.nodes if id != self.spare]
         rows = [
             {"id": id, "reachable": True, "address": node["address"], "role": "follower", "leader": self.leader if self.follows(id) else None, "term": 3,
              "commit": 900, "applied": 900, "lag": 0 if self.is_level(id) else 500, "version": node["version"], "revision": node.get("revision"),
@@ -82,7 +83,9 @@ class Cluster:
             for id, node in self.nodes.items()
         ]  # fmt: skip
         cluster = {"id": "c1", "name": "tq", "leader": self.leader, "term": 3, "answered_by": "n1"}
-        return {"cluster": cluster, "may_lose": max(0, following - len(rows) // 2 - 1), "nodes": rows}
+        rows = [{**row, "joining": True, "standing": "spare"} if row["id"] == self.spare else row for row in rows]
+        may_lose = max(0, sum(map(self.follows, voters)) - len(voters) // 2 - 1)
+        return {"cluster": cluster, "may_lose": may_lose, "nodes": rows}
 
 
 def test_one_node_after_the_other_the_leader_last() -> None:
@@ -91,6 +94,14 @@ def test_one_node_after_the_other_the_leader_last() -> None:
     assert result.exit_code == 0
     assert cluster.asked == ["ssh h2 upgrade n2", "ssh h3 upgrade n3", "n3 leads", "ssh h1 upgrade n1"]
     assert result.stderr.splitlines() == [f"{id}: 0.3.0, was 0.2.0; up to date after 2.4s" for id in ("n2", "n3", "n1")]
+
+
+@pytest.mark.parametrize(("count", "turns"), [(4, ["n2", "n3", "n4", "leads", "n1"]), (2, ["n2", "n1"])])
+def test_a_spare_has_its_turn_and_hinders_none(count: int, turns: list[str]) -> None:
+    cluster = Cluster(count)
+    cluster.spare = f"n{count}"
+    assert cluster.run("--yes").exit_code == 0
+    assert [asked.split()[-1] for asked in cluster.asked] == turns
 
 
 def test_nobody_is_taken_away_while_another_is_not_up_to_date() -> None:
