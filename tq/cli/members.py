@@ -5,7 +5,7 @@ Whoever leads goes on with what was asked for, also when the command has ended. 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Annotated, Any, Final
 
 import typer
@@ -27,7 +27,7 @@ from tq.cli.base import (
 )
 from tq.cli.out import echo, say
 from tq.cli.ready import POLL_S, uniform
-from tq.errors import Backpressure, BrokerUnavailable, NotLeader
+from tq.errors import Backpressure, BrokerUnavailable, NotLeader, Unsupported
 from tq.nodes import copied
 from tq.words import NOT_TRIED, listed
 
@@ -77,7 +77,7 @@ def add(
         plan = change.plan(add=nodes)
         if change.is_settled(plan, dry_run):
             return
-        replaced = plan.get("replaced", [])  # older brokers do not say it
+        replaced = plan["replaced"]
         for node in replaced:
             empty = f"{node} is a member, and has come with an empty data directory"
             confirm(context, yes, f"{empty}. Give up its old one for good?")
@@ -87,12 +87,17 @@ def add(
         for node in nodes:
             change.ask(lambda node=node: client.add_node(node))  # type: ignore[misc]
         plan = change.follow(
-            lambda plan: set(nodes) <= set(plan["members"]) and again <= set(plan["voters"]) and not plan["steps"]
+            lambda plan: (
+                set(nodes) <= set(plan["members"])
+                and again <= set(plan["voters"])
+                and not plan["steps"]
+                and not set(replaced) & set(change.down())
+            )
         )
         voting = [node for node in nodes if node in plan["voters"]]
         following = [node for node in nodes if node not in voting]
         if voting:
-            say(f"{listed(voting)} vote{_s(voting)}; {_may_fail(plan['voters'])}")
+            say(f"{listed(voting)} vote{_s(voting)}; {change.may_fail(plan)}")
         if following:
             say(f"{listed(following)} follow{_s(following)} without a vote{change.why_no_vote(plan)}")
 
@@ -130,7 +135,7 @@ def remove(
         members = "is no member" if len(nodes) == 1 else "are no members"
         until = sorted({id for voters in plan["steps"] for id in voters} - set(plan["voters"]))
         soon = f" until {listed(until)} vote{_s(until)}" if until else ""
-        say(f"{listed(nodes)} {members} any more: stop {brokers}; {_may_fail(plan['voters'])}{soon}")
+        say(f"{listed(nodes)} {members} any more: stop {brokers}; {change.may_fail(plan)}{soon}")
 
 
 class Change:
@@ -155,8 +160,19 @@ class Change:
             self._here.pause(POLL_S)
 
     def plan(self, **changes: list[str]) -> Plan:
-        found: Plan = self.ask(lambda: self._client.plan_nodes(**changes))
+        try:
+            found: Plan = self.ask(lambda: self._client.plan_nodes(**changes))
+        except Unsupported as error:
+            fail(f"{error.message}. Upgrade the nodes first: tq cluster roll")
         return found
+
+    def down(self) -> list[str]:
+        return [node["id"] for node in uniform(self._client.cluster_status())["nodes"] if not node["reachable"]]
+
+    def may_fail(self, plan: Plan) -> str:
+        """Those that it is about are not taken for dead: one that was given its vote has just answered."""
+        count = _spare(plan["voters"], set(self.down()) - set(self._nodes))
+        return f"{count or 'no'} node{'' if count == 1 else 's'} may fail"
 
     def ask(self, request: Callable[[], Any]) -> Any:
         """As often as the change before is not decided yet."""
@@ -174,7 +190,7 @@ class Change:
         if self._common.output is not Format.TABLE:
             show.document(plan, self._common.output)
         else:
-            for line in _table(plan):
+            for line in _table(plan, self.down(), dry_run):
                 (echo if dry_run else say)(line)
         return dry_run
 
@@ -204,28 +220,32 @@ class Change:
         return "; ".join(copies) or (f"{listed(down)} cannot be reached" if down else "")
 
     def why_no_vote(self, plan: Plan) -> str:
-        down = [node["id"] for node in uniform(self._client.cluster_status())["nodes"] if not node["reachable"]]
+        down = self.down()
         away = [node for node in plan["voters"] if node in down]
         return f" as long as {listed(away)} cannot be reached" if away else ", as a spare"
 
 
-def _table(plan: Plan) -> Iterator[str]:
-    """How many vote, and how many of them may fail."""
-    now, *later = [len(plan["voters"]), *(len(voters) for voters in plan["steps"])]
-    *between, last = later or [now]
+def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
+    """How many vote, and how many of them may fail beside those that are down."""
+    stay_down = [node for node in down if node not in plan["replaced"]]
+    *between, last = plan["steps"] or [plan["voters"]]
+    worst = min(between, key=lambda voters: (_spare(voters, down), len(voters)), default=None)
     yield f"  {'':10}{'vote':>6}{'may fail':>11}"
-    for when, votes in (("now", now), ("meanwhile", min(between, default=None)), ("afterwards", last)):
-        if votes is not None:
-            yield f"  {when:10}{votes:>6}{_spare(votes):>11}"
+    for when, voters, away in (
+        ("now", plan["voters"], down),
+        ("meanwhile", worst, down),
+        ("afterwards", last, stay_down),
+    ):
+        if voters is not None:
+            yield f"  {when:10}{len(voters):>6}{_spare(voters, away):>11}"
+    if stay_down:
+        yield f"{listed(stay_down)} cannot be reached"
+    if dry_run and plan["replaced"]:
+        yield f"the old data directory of {listed(plan['replaced'])} would be given up for good"
 
 
-def _spare(votes: int) -> int:
-    return (votes - 1) // 2
-
-
-def _may_fail(voters: list[str]) -> str:
-    count = _spare(len(voters))
-    return f"{count or 'no'} node{'' if count == 1 else 's'} may fail"
+def _spare(voters: list[str], down: Collection[str]) -> int:
+    return max(0, sum(1 for voter in voters if voter not in down) - len(voters) // 2 - 1)
 
 
 def _s(names: list[str]) -> str:

@@ -26,6 +26,7 @@ class Cluster:
         self.steps = [list(names) for names in steps]
         self.waits = waits
         self.asked: list[str] = []
+        self.asked_at = NOW
         self.busy = 0
         self.emptied: list[str] = []
 
@@ -40,6 +41,8 @@ class Cluster:
         self.time += seconds
 
     def status(self) -> dict[str, Any]:
+        if self.time >= self.asked_at + 1:  # they have started anew
+            self.emptied = [name for name in self.emptied if name not in self.asked]
         nodes = [{"id": name, "reachable": name not in self.emptied, "snapshot": None} for name in self.members]
         nodes[0]["newcomers"] = [{"id": name, "reachable": True} for name in self.waits]
         return {"cluster": {"leader": self.voters[0]}, "may_lose": 1, "nodes": nodes}
@@ -59,6 +62,7 @@ class Cluster:
                 raise Backpressure("the change of voters before is not committed yet", retry_after=0.5)
             do(name)
             self.asked.append(name)
+            self.asked_at = self.time
 
         return ask
 
@@ -98,6 +102,19 @@ def test_a_dead_one_goes_before_its_successor_votes() -> None:
     assert result.stderr.splitlines()[-1] == (
         "b is no member any more: stop its broker; no nodes may fail until d votes"
     )
+
+
+def test_one_that_is_down_may_not_fail_again() -> None:
+    cluster = Cluster("abcde", "abcd", "abc")
+    cluster.emptied = ["b"]
+    assert cluster.run("remove", "d", "e", "--dry-run").stdout.splitlines()[1:] == [
+        "  now            5          1",
+        "  meanwhile      4          0",
+        "  afterwards     3          0",
+        "b cannot be reached",
+    ]
+    cluster.steps = [list("abc")]
+    assert cluster.run("remove", "d", "e", "--yes").stderr.endswith("stop their brokers; no nodes may fail\n")
 
 
 def test_who_is_down_meanwhile_is_named() -> None:
@@ -163,10 +180,12 @@ def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> Non
     cluster = Cluster("abc")
     cluster.emptied = ["b"]
     question = "b is a member, and has come with an empty data directory. Give up its old one for good?"
+    assert "directory of b would be given up for good" in cluster.run("add", "b", "--dry-run").stdout
     refused = cluster.run("add", "b", interactive=True, text="n\n")
     assert question in refused.output
     assert cluster.asked == []
     result = cluster.run("add", "b", interactive=True, text="y\n")
     assert cluster.asked == ["b"]
+    assert cluster.emptied == [], "it has waited until that runs"
     assert "Add b?" not in result.output
     assert "b votes; 1 node may fail" in result.stderr
