@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tq.broker.access.authentication import ASKS_FOR_KEY, AdminKeys, is_admin, no_admin_keys, shown_key
+from tq.broker.access.authentication import ASKS_FOR_KEY, AdminKeys, is_admin, is_spared, no_admin_keys, shown_key
 from tq.broker.connection import Connection
 from tq.broker.listeners.framing import take_requests
 from tq.broker.statistics.status import BOUNDS, waiting_node, waiting_view
@@ -130,7 +130,7 @@ class Unformed:
     def _greet(self, connection: Connection, message: m.Hello) -> None:
         try:
             key = shown_key(message.auth)
-            if key is None and self.config.asks_for_keys:
+            if key is None and self.config.asks_for_keys and not is_spared(self.config, connection):
                 raise Unauthenticated(ASKS_FOR_KEY)
             if key is not None and not is_admin(key, self._admin_keys()):
                 raise BrokerUnavailable(f"this node cannot check keys yet: {self.why()}", retry_after=RETRY_AFTER_S)

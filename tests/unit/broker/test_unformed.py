@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import attrs
 import pytest
 import trio
 
@@ -133,6 +134,15 @@ async def test_before_there_is_a_state_only_the_key_of_the_file_is_known() -> No
         other = await node.connect(hello=False)
         with pytest.raises(BrokerUnavailable, match="waits for n2"):
             await other.call(m.Hello, 1, 1, "ci", [], ["key", api_keys.new(SeededRandom(2)).text])
+
+
+async def test_who_needs_no_key_on_this_machine_is_asked_to_wait_as_others_are() -> None:
+    node = Node()
+    config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
+    node.waiting = Unformed(config, node.clock, lambda: ["n2"], lambda: node.ways)
+    async with node.running():
+        with pytest.raises(BrokerUnavailable, match="waits for n2"):
+            await (await node.connect()).call(m.Queues)
 
 
 async def test_a_new_node_says_how_it_is_added_and_sends_clients_to_the_cluster():

@@ -29,6 +29,7 @@ from tq.broker.context import NodeContext
 from tq.broker.forwarding.catching_up import CatchingUp
 from tq.broker.handlers.replies import attempt
 from tq.broker.node.replica import Replica
+from tq.config import Config
 from tq.errors import BrokerUnavailable, InvalidRequest, TqError, Unauthenticated, Unsupported
 from tq.machine.access.keyring import Key, Keyring
 from tq.protocol import messages as m
@@ -73,7 +74,7 @@ class Authentication:
         """secrets: see ``Signer``. ask: see ``CatchingUp``."""
         clock, random = context.clock, context.random
         self.is_required = context.config.asks_for_keys
-        self._spares_local = context.config.auth.required == "elsewhere"
+        self._config = context.config
         self.password_check = PasswordCheck(context.new_work(), clock, random)
         self._applier = replica.applier
         self._admin_keys = admin_keys
@@ -98,8 +99,7 @@ class Authentication:
         """Find out who it is, now or in a moment, and answer. Raises Unauthenticated, Unsupported."""
         try:
             key = shown_key(auth)
-            is_spared = self._spares_local and asker.is_local
-            if key is None and self.is_required and not is_spared:
+            if key is None and self.is_required and not is_spared(self._config, asker):
                 raise Unauthenticated(ASKS_FOR_KEY)
         except Unauthenticated as error:
             self.note_refusal(asker, error)
@@ -320,6 +320,11 @@ def who_is(principal: Principal) -> Who:
     if principal is FILE_ADMIN:
         return WHO_ADMIN
     return WHO_LOCAL if principal is LOCAL else principal.key or WHO_NONE
+
+
+def is_spared(config: Config, asker: Asker) -> bool:
+    """It needs no key, though others do."""
+    return config.auth.required == "elsewhere" and asker.is_local
 
 
 def shown_key(auth: list[Any] | None) -> ApiKey | Chosen | Login | None:
