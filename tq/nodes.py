@@ -19,6 +19,7 @@ Urgency = Literal["now", "today"]
 LOOK: Final = "tq cluster-status"
 """To type where nothing else helps."""
 ADD: Final = "tq cluster add NODE"
+RESTORE: Final = "tq restore --help"
 STANDINGS: Final = {
     "joins": "votes when it is up to date",
     "spare": "a spare, without a vote",
@@ -178,6 +179,7 @@ class _Others:
         can_spare: the cluster may go on with one less.
         add: the command that adds another.
         is_alone: there are no others, and no elections to lose.
+        have_majority: else nobody can be added or removed.
     """
 
     are_up: Mapping[str, bool]
@@ -186,12 +188,14 @@ class _Others:
     can_spare: bool
     add: str
     is_alone: bool
+    have_majority: bool
 
     @classmethod
     def of(cls, status: Mapping[str, Any]) -> _Others:
         nodes = status.get("nodes", [])
         up = [node for node in nodes if node.get("reachable")]
         follow = sorted((node for node in up if _follows(node)), key=lambda node: bool(node.get("copy")))
+        reachable, voters = _majority(status)
         return cls(
             are_up={node["id"]: node in up for node in nodes},
             away=[node["id"] for node in nodes if _is(node, "votes") and node not in up],
@@ -199,6 +203,7 @@ class _Others:
             can_spare=sum(1 for node in nodes if _is(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
             add=_add(status),
             is_alone=len(nodes) == 1,
+            have_majority=reachable * 2 > voters,
         )
 
 
@@ -247,18 +252,10 @@ def _of_files(nodes: Sequence[Node]) -> Iterator[Problem]:
     have those that wait to be added."""
     ids = {node["id"] for node in nodes if not _is(node, "removed")}
     new = {found["id"] for node in nodes for found in node.get("newcomers") or ()}
-    files = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
-    wrong = []
-    for what, found in (
-        ("lacks", {id: ids - names for id, names in files.items()}),
-        ("still has", {id: names - ids - new for id, names in files.items()}),
-    ):
-        where = [id for id, names in found.items() if names]
-        if where:
-            wrong.append(f"{what} {listed(sorted(set().union(*found.values())))} on {listed(where)}")
-    if wrong:
-        action = "list the nodes of the cluster there"
-        yield Problem("peers", "today", f"cluster.peers {' and '.join(wrong)}", "cluster.peers", action=action)
+    old = [node["id"] for node in nodes if node.get("listed") and not ids <= set(node["listed"]) <= ids | new]
+    if old:
+        text = f"cluster.peers is old on {listed(old)}, which matters only to a node that finds nobody by its log"
+        yield Problem("peers", "today", text, "cluster.peers", action=f"list {listed(sorted(ids))} there")
 
 
 def _of_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
@@ -293,7 +290,12 @@ def _of_node(node: Node, others: _Others) -> list[Problem]:
     copy = node.get("copy") or {}
     if not node.get("reachable") and not copy:
         text = f"cannot be reached: {why(node.get('reason'))}"
-        if _follows(node):
+        again = typed("tq cluster add {}", node["id"])
+        if _is(node, "votes") and not others.have_majority:
+            tell("node_down", "now", text, "start it; if too many are lost for good, begin anew", RESTORE)
+        elif again in text:  # it runs, on an empty disk
+            tell("node_down", "now", text, "give it its disk back, or give that up", again)
+        elif _follows(node):
             tell("node_down", "today", text, "start it, or let it go", remove)
         elif _is(node, "votes") and others.spares:
             tell("node_down", "now", text, f"start it, or have {others.spares[0]} take its place", remove)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tq.nodes import headline, problems, standing
+from tq.raft.advice import emptied_text
 
 GIB = 1 << 30
 DOWN = {"reachable": False, "reason": "Connection refused"}
@@ -58,6 +59,7 @@ THREE = ("votes", "votes", "votes")
         (cluster(*THREE, n3=DOWN), "node_down", "tq cluster add NODE"),
         (cluster(*THREE, "votes", "votes", n3=DOWN), "node_down", "tq cluster remove n3"),
         (cluster(*THREE, "spare", n3=DOWN), "node_down", "tq cluster remove n3"),
+        (cluster(*THREE, n3={**DOWN, "reason": emptied_text("n3")}), "node_down", "tq cluster add n3"),
         (cluster(*THREE, "spare", "spare", n3=DOWN, n4={"copy": copy()}), "node_down", "tq cluster remove n3"),
         (cluster(*THREE, "spare", n4=DOWN), "node_down", "tq cluster remove n4"),
         (cluster("votes", "votes"), "even", "tq cluster add NODE"),
@@ -105,7 +107,10 @@ def test_how_fast_who_does_not_keep_up_is() -> None:
 def test_all_files_that_differ_are_told_once() -> None:
     old = {"listed": ["n1", "n2", "n9"]}
     (problem,) = problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
-    assert str(problem) == "cluster.peers lacks n3 on n1 and n2 and still has n9 on n1 and n2"
+    assert str(problem) == (
+        "cluster.peers is old on n1 and n2, which matters only to a node that finds nobody by its log"
+    )
+    assert problem.action == "list n1, n2 and n3 there"
     waits = {"id": "n9", "reachable": True, "reason": None}
     told = problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
     assert [problem.code for problem in told] == ["waiting"]
@@ -116,3 +121,8 @@ def test_only_those_that_vote_are_a_majority() -> None:
     assert "n1 leads term 3" in headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
     assert "NO MAJORITY, 1 of 3 nodes" in headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
     assert "n1 was REMOVED" in headline(cluster("removed", *THREE))
+
+
+def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
+    found = problems(cluster(*THREE, n2=DOWN, n3=DOWN))
+    assert {problem.command for problem in found if problem.code == "node_down"} == {"tq restore --help"}

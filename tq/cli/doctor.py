@@ -143,7 +143,10 @@ def _of_cluster(client: Any, me: str | None) -> Iterator[Row]:
             yield _row(node["id"], "status", f"{node['role']}, {node.get('lag') or 'no'} entries behind")
     names = {node["id"] for node in nodes}
     if me not in (None, *names, *(node["id"] for node in newcomers(status))):
-        text = f"is no node of this cluster, and does not wait to be added: start its broker, then {typed('tq cluster add {}', me)}"
+        text = (
+            f"is no node of this cluster, and does not wait to be added: start its broker, then {typed('tq cluster add {}', me)}"
+            ". If it runs, its log says why it is not heard, as with another secret"
+        )
         yield _row(me, "status", text, is_wrong=True)
     for problem in found:
         if problem.code in IN_HEADLINE:

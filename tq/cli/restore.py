@@ -118,7 +118,7 @@ def _tell(done: Restored, settings: Config) -> None:
     if others:
         say(
             f"Start its broker, and those of {' and '.join(others)} with empty data directories: they get everything from it."
-            " Then run tq cluster wait-ready"
+            " These are the nodes of its configuration as it is. Then run tq cluster wait-ready"
         )
     else:
         say("Start its broker")

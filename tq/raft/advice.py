@@ -41,6 +41,14 @@ def lost_text(node_id: str) -> str:
     )
 
 
+def emptied_text(node_id: str) -> str:
+    return (
+        f"{node_id} has another data directory than the cluster knows, an empty one: perhaps its disk is not mounted. "
+        f"Put its own back, never an older copy of it. If that is lost, run tq cluster add {node_id}; or stop the node, "
+        f"and run {REBUILD} there"
+    )
+
+
 def removed_text(node_id: str) -> str:
     """Said for good only: the node that hears it gives up its data directory."""
     return (

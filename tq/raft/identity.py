@@ -50,7 +50,7 @@ import attrs
 from tq import cbor, limits
 from tq.errors import ConfigError, DataDamaged, InternalError, StorageFailed
 from tq.raft import small_files
-from tq.raft.advice import KEEP, REBUILD, forgotten_text, lost_text, others_text, removed_text
+from tq.raft.advice import KEEP, REBUILD, emptied_text, forgotten_text, lost_text, others_text, removed_text
 from tq.raft.marks import MarkBook
 from tq.raft.members import PATH as MEMBERS_PATH
 from tq.raft.members import Admission, Members, Voters
@@ -350,6 +350,8 @@ class Identity:
         refusal = None
         if self.refusal is not None:
             refusal = self.refusal(ident.node_id, ident.incarnation, ident.admitted_index)
+            if refusal is not None and ident.cluster_id is None:
+                refusal = emptied_text(ident.node_id)
         elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
             refusal = lost_text(ident.node_id)
         return None if refusal is None else f"{refusal}. {KEEP}"

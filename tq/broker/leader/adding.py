@@ -151,7 +151,7 @@ class Adding:
             who_does = f" ({listed(waiting)} wait{'s' if len(waiting) == 1 else ''} to be added)" if waiting else ""
             raise InvalidRequest(
                 f"no node has heard of {name}{who_does}: start its broker. Its cluster.peers must name a node of this cluster, and "
-                "its secret must be theirs"
+                "its secret must be theirs. One that was removed needs a restart"
             )
         entry = newcomer.entry
         for node in self._roster.nodes:

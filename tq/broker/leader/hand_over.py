@@ -63,7 +63,9 @@ class HandOver:
                 )
         elif target not in node.voting.voters:
             others = [voter for voter in node.voting.voters if voter not in (target, node.leader_id)]
-            raise InvalidRequest.of("to", target, f"one of the other nodes: {', '.join(others) or 'there is none'}")
+            raise InvalidRequest.of(
+                "to", target, f"one of the other nodes that vote: {', '.join(others) or 'there is none'}"
+            )
         elif target not in able:
             why = "its clock is wrong" if target in self._reachable else "it cannot be reached"
             raise InvalidRequest(f"{target} cannot lead now: {why}; see tq cluster-status")
