@@ -76,8 +76,8 @@ def headline(status: Mapping[str, Any]) -> str:
     )
     if cluster.get("waits"):
         return f"{name}: NOT FORMED yet, so it accepts nothing: {cluster['waits']}"
-    if (removed := _removed(status)) is not None:
-        return f"{name}: {removed} was REMOVED from it, and accepts nothing: stop it, and ask another node"
+    if (me := removed(status)) is not None:
+        return f"{name}: {me} was REMOVED from it, and accepts nothing: stop it, and ask another node"
     reachable, voters = _majority(status)
     if reachable * 2 <= voters:
         return (
@@ -130,7 +130,7 @@ def _speed(bytes_per_s: int) -> str:
     return f"{bytes_per_s / 2**20:.1f} MiB/s"
 
 
-def _removed(status: Mapping[str, Any]) -> str | None:
+def removed(status: Mapping[str, Any]) -> str | None:
     """The node that answers, if it was."""
     me = (status.get("cluster") or {}).get("answered_by")
     return next((str(me) for node in status.get("nodes", []) if node["id"] == me and _is(node, "removed")), None)
@@ -156,8 +156,8 @@ def _follows(node: Node) -> bool:
 
 def problems(status: Mapping[str, Any]) -> Iterator[Problem]:
     nodes = status.get("nodes", [])
-    if (removed := _removed(status)) is not None:  # what it knows of the others is old
-        text = f"{removed} was removed from the cluster: it accepts nothing, and what it shows is old"
+    if (me := removed(status)) is not None:  # what it knows of the others is old
+        text = f"{me} was removed from the cluster: it accepts nothing, and what it shows is old"
         yield Problem("removed", "now", text, action="stop it, and ask another node", command=LOOK)
         return
     yield from _of_cluster(status)

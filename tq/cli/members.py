@@ -28,7 +28,7 @@ from tq.cli.base import (
 from tq.cli.out import echo, say
 from tq.cli.ready import POLL_S, uniform
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, Unsupported
-from tq.nodes import copied
+from tq.nodes import copied, removed
 from tq.words import NOT_TRIED, listed
 
 ARRIVES_S: Final = 5.0
@@ -167,7 +167,9 @@ class Change:
         return found
 
     def down(self) -> list[str]:
-        return [node["id"] for node in uniform(self._client.cluster_status())["nodes"] if not node["reachable"]]
+        """None, if a node answers that was just removed: it reaches nobody."""
+        status = uniform(self._client.cluster_status())
+        return [] if removed(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
 
     def may_fail(self, plan: Plan) -> str:
         """Those that it is about are not taken for dead: one that was given its vote has just answered."""
