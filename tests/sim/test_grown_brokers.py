@@ -98,6 +98,44 @@ def test_three_become_five_and_three_others_are_left() -> None:
     equal_at_the_end(cluster)
 
 
+def test_who_was_down_follows_a_leader_that_was_added_meanwhile() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    add(cluster, "n4")
+    cluster.run(1_000)
+    cluster.kill("n4")
+    add(cluster, "n5", "n6")
+    cluster.run_until(lambda: len(voters(cluster)) == 5, 3 * READY_MS, "five vote")
+    cluster.run(500)
+    change(cluster, "transfer", "n5", to="n5")
+    cluster.run_until(lambda: cluster.leader() == "n5", 3_000, "n5 leads")
+    cluster.start("n4")
+    cluster.run_until(lambda: "n5" in cluster.broker("n4").node.voting.members, 5_000, "n4 has the list")
+    Talk(cluster, "n4").submit(1)
+    equal_at_the_end(cluster)
+
+
+def test_a_removal_that_was_never_committed_does_not_keep_a_node_from_its_leader() -> None:
+    """Where the log has no addresses: nobody was ever added."""
+    cluster = SimCluster(1, size=5)
+    cluster.start_all()
+    old = cluster.elect()
+    gone = cluster.followers()[0]
+    cluster.run(1_000)
+    cluster.streams.isolate(old, cluster.hosts)
+    node = cluster.broker(old).node
+    node.change_voters([voter for voter in node.voting.voters if voter != gone])
+    cluster.run(2 * TELL_MS)
+    assert gone not in node.voting.members
+    if cluster.elect_among(old) != gone:
+        Talk(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
+    cluster.run_until(lambda: cluster.leader() == gone, 3_000, "it leads")
+    cluster.streams.heal()
+    cluster.run_until(lambda: gone in node.voting.members, 15_000, "the list is cut away")
+    equal_at_the_end(cluster)
+
+
 def test_a_node_without_a_vote_is_not_to_lead() -> None:
     cluster = SimCluster(1)
     cluster.start_all()

@@ -13,6 +13,8 @@ from typing import Any, Final
 from tq import limits
 from tq.broker.broker import Broker
 from tq.broker.forwarding import notices
+from tq.broker.forwarding.callers import Callers
+from tq.broker.forwarding.moving import entry_of
 from tq.broker.forwarding.notices import Notice
 from tq.config import Config, PeerEntry
 from tq.errors import DataDamaged
@@ -69,6 +71,7 @@ class Member:
         self._table = table
         self._connect = connect
         self._leaving: dict[str, PeerEntry] = {}
+        self._callers = Callers(broker.config, broker.deadlines, self._connect_all)
         self._is_alone = node.voting.alone
         node.send = self._send_raft
         node.voting.on_change = broker.routing.roster.on_move = self._members_changed
@@ -90,7 +93,11 @@ class Member:
         if ident.cluster_id is None:  # it is in no cluster yet, and can only say that it waits
             if channel == CHANNEL_STATUS and notices.is_a(Notice.WAITS, message):
                 self._waiting_room.received(message)
-        elif channel == CHANNEL_RAFT:
+            return
+        if ident.node_id not in self.broker.routing.roster.others:
+            listens = channel == CHANNEL_STATUS and notices.is_a(Notice.LISTENS, message)
+            self._callers.hear(ident.node_id, entry_of(ident.node_id, message) if listens else None)
+        if channel == CHANNEL_RAFT:
             self.node.receive(ident.node_id, message, ident.incarnation)
         else:
             self.broker.on_peer_message(ident.node_id, channel, message)
@@ -137,7 +144,7 @@ class Member:
 
     def _connect_all(self) -> None:
         waiting = {entry.id: entry for entry in self._waiting_room.entries}
-        self._connect(list((waiting | self._leaving | self._others()).values()))
+        self._connect(list((self._callers.entries | waiting | self._leaving | self._others()).values()))
 
     def _others(self) -> dict[str, PeerEntry]:
         roster = self.broker.routing.roster

@@ -290,12 +290,15 @@ class Identity:
     # ---- inside -----------------------------------------------------------------------------------
 
     def _is_known(self, ident: Ident) -> bool:
-        """Who has been admitted says so, and may be ahead of our log."""
+        """Who has been admitted says so, and may be ahead of our log. A list that is not committed removes nobody."""
         if not self.is_formed:
             return ident.node_id in self._ids
-        if ident.admitted_index and ident.cluster_id == self._record.cluster_id:
+        is_ours = ident.cluster_id == self._record.cluster_id
+        if is_ours and ident.admitted_index:
             return not self._was_removed(ident)
-        return ident.node_id in self.members if self.belongs is None else self.belongs(ident.node_id)
+        if self.belongs is None:
+            return ident.node_id in self.members
+        return self.belongs(ident.node_id) or (is_ours and not self._was_removed(ident))
 
     def _was_removed(self, ident: Ident) -> bool:
         return self.is_gone is not None and self.is_gone(ident.node_id, ident.admitted_index)

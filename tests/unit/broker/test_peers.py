@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from tq.broker.forwarding.roster import Roster
+from tq.broker.node.deadlines import Deadlines
 from tq.broker.peers import Peers
 from tq.config import ClusterSection, Config, NodeSection, PeerEntry
 from tq.errors import DataDamaged, ProtocolError
@@ -66,6 +67,8 @@ class Here:
 
     def attach(self) -> None:
         broker: Any = SimpleNamespace(
+            config=self.config,
+            deadlines=Deadlines(RealClock(), lambda: None),
             status=SimpleNamespace(),
             routing=SimpleNamespace(roster=Roster(self.config, self.node)),
             leadership=SimpleNamespace(adding=SimpleNamespace(waiting_room=SimpleNamespace(entries=[]))),

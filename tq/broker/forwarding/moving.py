@@ -53,7 +53,7 @@ class Moving:
 
     def received(self, peer: str, message: bytes) -> None:
         """Raises ProtocolError."""
-        entry = _entry(peer, message)
+        entry = entry_of(peer, message)
         if self._roster.hear(entry):
             self._context.log.warning("a node listens elsewhere", peer=peer, address=entry.peer)
 
@@ -95,7 +95,8 @@ class Moving:
         return noted
 
 
-def _entry(peer: str, message: bytes) -> PeerEntry:
+def entry_of(peer: str, message: bytes) -> PeerEntry:
+    """Where it says that it listens. Raises ProtocolError."""
     try:
         match notices.decode(message):
             case {"listens": [str(address), str(client), *_]}:
