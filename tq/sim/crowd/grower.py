@@ -87,7 +87,10 @@ class Grower(Actor):
                 hosts[name] = self._stopped.pop(name)
             else:
                 self._cluster.arrive(name, *hosts, name).ready_ms = READY_MS
-            self._cluster.start(name)
+            if self.stage.is_draining:
+                self._cluster.heal()  # what ailed its machine when it was stopped, too; that starts it
+            else:
+                self._cluster.start(name)
         for name in sorted(set(hosts) - {*self.wanted, *members}):
             if hosts[name].is_up:
                 self._cluster.kill(name)
