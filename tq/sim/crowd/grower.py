@@ -7,6 +7,7 @@ from typing import Final
 from tq.broker.offline import rebuild
 from tq.protocol import messages as m
 from tq.raft.advice import removed_text
+from tq.raft.members import Standing
 from tq.sim.cluster import SimCluster
 from tq.sim.crowd.actor import Actor
 from tq.sim.crowd.stage import Stage
@@ -43,7 +44,8 @@ class Grower(Actor):
         if leader is None or set(hosts) != set(self.wanted) or any(host.broker is None for host in hosts.values()):
             return False
         node = self._cluster.broker(leader).node
-        return self._members() == sorted(self.wanted) and not node.voting.plan([], [], node.is_away)
+        is_settled = not (self.in_flight or self._leaving() or node.voting.plan([], [], node.is_away))
+        return is_settled and self._members() == sorted(self.wanted)
 
     def act(self) -> None:
         if not self.stage.is_draining and self.chance(4):
@@ -53,6 +55,7 @@ class Grower(Actor):
             return
         hosts, members = self._cluster.hosts, self._members()
         due = [("add", name) for name in self.wanted if name not in members or hosts[name].broker is None]
+        due += [("add", name) for name in self._leaving() if name in self.wanted]
         due += [("remove", name) for name in members if name not in self.wanted]
         if due:
             kind, name = due[self.random.below(len(due))]
@@ -67,6 +70,11 @@ class Grower(Actor):
             names.pop(self.random.below(len(names)))
         self.wanted = names
         self.changes += 1
+
+    def _leaving(self) -> list[str]:
+        leader = self._cluster.leader()
+        seats = {} if leader is None else self._cluster.broker(leader).node.voting.admitted
+        return [name for name, seat in seats.items() if seat.standing is Standing.LEAVES]
 
     def _members(self) -> list[str]:
         """That are committed, as far as whoever leads knows."""
