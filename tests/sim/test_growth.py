@@ -7,6 +7,7 @@ import pytest
 from tests.sim.group import SimGroup, StateSource
 from tests.sim.weather import Weather
 from tq import limits
+from tq.errors import InvalidRequest
 
 READY_MS = limits.FOLLOWER_READY_MS
 STORY_MS = 3_000
@@ -169,6 +170,19 @@ def test_a_dead_voter_is_removed_and_the_spare_votes():
     group.run_until(lambda: len(voters(group)) == 3, 2 * READY_MS, "the spare votes")
     group.commit(b"x")
     group.finish()
+
+
+def test_of_two_that_are_left_none_goes_before_three_vote():
+    group = started(3)
+    group.arrive("n4")
+    group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+    dead, other = (name for name in ("n1", "n2", "n3") if name != group.leader())
+    group.kill(dead)
+    group.kill("n4")
+    group.run(READY_MS + 500)
+    group.run_until(lambda: group.remove(dead), 5_000, "removed")
+    with pytest.raises(InvalidRequest, match="3 nodes cannot spare one"):
+        group.node(group.elect()).remove_member(other)
 
 
 def test_a_voter_that_is_down_does_not_go_when_another_one_has_just_died():

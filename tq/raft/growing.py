@@ -10,6 +10,7 @@ Rules
 - While a voter is away none is added.
 - A voter that goes and is there leaves when its successor votes, however long that one is silent; one that is away
   leaves before. So never may fewer members fail than before the change or after it.
+- Several voters never become one, which would accept what is on its own disk alone: of two none goes.
 - From one voter to three in one step, with two entries of the same list: with two voters the death of either would end
   the group (node.py says what else that takes).
 - A vote is given or taken only while most of those that vote then answer (node.py). Else too few have that list, and
@@ -61,7 +62,7 @@ def next_step(
     gone = [id for id in sorted(goes) if id not in voters]
     if gone:
         return Step(voters, _without(admitted, gone[0]))
-    leaving = [id for id in voters if id in goes]
+    leaving = [id for id in voters if id in goes] if len(voters) != 2 else []
     staying = [id for id in voters if id not in goes]
     for id in leaving:
         if id != me and is_away(id):

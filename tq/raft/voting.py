@@ -284,7 +284,7 @@ class Voting:
         if name not in seats:
             raise InvalidRequest(f"{name} is no node of this cluster, which has {listed(self.members)}")
         staying = [id for id, seat in seats.items() if id != name and seat.standing is not Standing.LEAVES]
-        if len(staying) < min(len(self.voters), limits.RAFT_VOTERS_SAFE_MIN):
+        if len(staying) < (1 if len(self.voters) == 1 else limits.RAFT_VOTERS_SAFE_MIN):
             what = f"{len(staying) + 1} nodes cannot spare one" if staying else "a single node cannot go"
             raise InvalidRequest(f"{what}: add another first, and it takes the place of {name}")
         return {**seats, name: attrs.evolve(seats[name], standing=Standing.LEAVES)}

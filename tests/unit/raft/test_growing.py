@@ -56,6 +56,8 @@ def steps(me: str, voters: str, admitted: dict[str, Admission], ready: str = "",
         ("a b c d e", {"d": LEAVES, "e": LEAVES}, "", "", ["a b c e", "a b c"]),
         ("a b c d e", {"d": LEAVES, "e": LEAVES}, "", "e", ["a b c d", "a b c"]),
         ("a b c", {"d": LEAVES}, "", "", ["a b c"]),  # a follower is let go
+        ("a b", {"b": LEAVES, "c": FOLLOWS, "d": FOLLOWS}, "", "", []),
+        ("a b", {"b": LEAVES, "c": FOLLOWS, "d": FOLLOWS}, "c d", "", ["a b c", "a b c d", "a c d"]),
         ("a b", {"c": VOTES}, "", "", ["a b c"]),  # its directory was replaced
     ],
 )
@@ -75,6 +77,10 @@ def test_whatever_is_wanted_ends_with_an_odd_number_of_voters_that_stay():
                 continue
             staying = [id for id in ids if admitted[id].standing is not LEAVES]
             lists = steps("a", " ".join(voters), admitted, " ".join(ids))
+            if len(voters) > 1:
+                assert "a" not in lists, "it would decide alone"
+                if len(staying) < 3:
+                    continue  # nobody can ask for that
             last = [] if not lists else lists[-1].replace(" x2", "").split()
             assert not set(last) - set(staying)
             if lists and len(staying) % 2:

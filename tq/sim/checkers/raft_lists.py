@@ -55,6 +55,9 @@ class RaftLists:
         grows = len(before.ids) == 1 and len(now.ids) == 3 and before.ids[0] in now.ids
         if len(set(before.ids) ^ set(now.ids)) > 1 and not grows:
             raise Breach(f"entry {index} makes {now.ids} vote, and before it did {before.ids}")
+        gone = [before.admitted.get(id) for id in before.ids if id not in now.ids]
+        if len(now.ids) == 1 and any(seat is not None and seat.standing is Standing.LEAVES for seat in gone):
+            raise Breach(f"entry {index} leaves {now.ids[0]} to vote alone, of {before.ids}")
         moved = _moved(before, now)
         if moved and _roles(before) != _roles(now):
             raise Breach(f"entry {index} says who votes, and that {moved} listen elsewhere than before")
