@@ -25,7 +25,6 @@ from tq.verdicts import Fatal, Stopped, parts_of
 from tq.words import STEP_HEADER
 from tq.worker.attempts.outcomes import raised
 from tq.worker.context import Context
-from tq.worker.log import tell_twins
 from tq.worker.steps.branches import BEFORE, STEP, Branch, Seen, branch_here, frames_of, was_cut
 from tq.worker.steps.memory import Found
 
@@ -225,6 +224,8 @@ class Call(Operation):
     def _remember_result(self, content_type: str, data: bytes | None) -> None:
         super()._remember_result(content_type, data)
         if self.memory.twins.returned(self._twin, self.name, data):
+            from tq.worker.log import tell_twins  # who only submits has no structlog
+
             tell_twins(self._context, self.name)
 
     def remember_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
