@@ -104,8 +104,8 @@ class Group:
         end = time.monotonic() + CAUGHT_UP_SECONDS_MAX
         with Client(self.addresses) as client:
             nodes = client.cluster_status()["nodes"]
-            goal = max(node.get("last", 0) for node in nodes)
-            while not all(node.get("applied", 0) >= goal for node in nodes):
+            goal = max(node.get("last") or 0 for node in nodes)
+            while not all((node.get("applied") or 0) >= goal for node in nodes):
                 if time.monotonic() > end:
                     facts = {node["id"]: (node.get("role"), node.get("applied")) for node in nodes}
                     tails = "\n".join(broker.tail() for broker in self.brokers)
