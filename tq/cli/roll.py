@@ -42,6 +42,8 @@ from tq.words import listed
 Node = dict[str, Any]
 SILENT_S: Final = 10.0
 """What a node is waited for is told after so long."""
+ELECTED_S: Final = 3.0
+"""So long it may take until all have heard of a new leader."""
 _PLACE: Final = re.compile(r"\{(host|id|address)\}")
 _PLAIN: Final = re.compile(r"(?!-)[\w.:%\[\]/+=,-]+", re.ASCII)
 """No option, and one word however many shells read it: ssh gives what it gets to another one."""
@@ -82,6 +84,8 @@ def roll(
     patience = times.seconds("--within", within) or 0.0
     with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
         found = ready.uniform(client.cluster_status())
+        if _astray(found, 0):
+            found = ready.wait(here, client, _astray, ELECTED_S, SILENT_S)[0] or found
         rolling = Rolling(here, client, command, nodes or [], patience, 0 if verbose else SILENT_S, found)
         rolling.check()
         plan = "\n".join(f"{node['id']}: {filled(command, node)}" for node in rolling.left())
@@ -256,6 +260,12 @@ def filled(command: str, node: Node) -> str:
         return shlex.quote(text)
 
     return _PLACE.sub(value, command)
+
+
+def _astray(found: Status, _news: int) -> str:
+    """Who runs, and does not follow the leader."""
+    leader = found["cluster"]["leader"]
+    return ", ".join(node["id"] for node in found["nodes"] if node["reachable"] and node["leader"] != leader)
 
 
 def _upgraded(nodes: list[Node]) -> set[str]:

@@ -116,6 +116,12 @@ def test_nobody_is_taken_away_while_another_is_not_up_to_date() -> None:
     assert cluster.run("--yes").exit_code == 0
 
 
+def test_it_begins_when_all_have_heard_of_a_new_leader() -> None:
+    cluster = Cluster()
+    cluster.nodes["n2"]["started"] = NOW
+    assert cluster.run("--yes").exit_code == 0
+
+
 def test_dry_run_shows_the_order_and_the_commands() -> None:
     cluster = Cluster()
     result = cluster.run("--dry-run")
