@@ -3,6 +3,7 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+PEERS := $(VENV)/peers
 INSTALLED := $(VENV)/.installed
 MINUTES ?= 10
 NODES ?= 1
@@ -62,10 +63,11 @@ pages: $(INSTALLED)  ## write anew what is made from the code: references in doc
 bench: $(INSTALLED)  ## measure, and write docs/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
 
-bench-peers: $(INSTALLED)  ## measure tq beside others, and write docs/performance.md [PART=tasks or steps]; needs redis-server, rabbitmq-server, PostgreSQL, npm
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/peers/requirements.txt
-	npm install --silent --ignore-scripts --prefix $(VENV)/npm @restatedev/restate-server-linux-x64
-	$(BIN)/python -m tests.peers $(PART) --output docs/performance.md
+bench-peers:  ## measure tq beside others, and write docs/performance.md [PART=tasks or steps]; needs redis-server, rabbitmq-server, PostgreSQL, npm
+	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/peers/python.py)"
+	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/peers/requirements.txt
+	npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64
+	$(PEERS)/bin/python -m tests.peers $(PART) --output docs/performance.md
 
 torture: $(INSTALLED)  ## kill, stop and cut off real brokers and workers for MINUTES=10, and judge what they did [NODES=3] [HOSTS=1] [SEED=n]
 	$(BIN)/python -m tests.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \

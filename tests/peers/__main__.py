@@ -9,11 +9,11 @@ from __future__ import annotations
 import argparse
 import shutil
 import sys
-import sysconfig
 from itertools import chain
 from pathlib import Path
 
 from tests.peers import tasks
+from tests.peers.python import is_optimized
 from tests.peers.steps import measure, restate
 from tq.bench import report
 from tq.bench.processes import end_on_sigterm
@@ -49,8 +49,7 @@ def main() -> int:
 
 def slow_python() -> list[str]:
     """What a reader must know if this Python is slower than those of most users."""
-    told = sysconfig.get_config_var
-    if "--enable-optimizations" in (told("CONFIG_ARGS") or "") or not told("PGO_PROF_USE_FLAG"):  # the latter: Debian's
+    if is_optimized(sys.executable):
         return []
     return ["", "Measured with a Python that was built without optimizations."]
 
