@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from tq.contrib.django.commits import OnCommit, on_commit
 from tq.contrib.django.connections import Connections
-from tq.contrib.django.outbox import relay
+from tq.contrib.django.outbox_relay import relay
 from tq.contrib.django.task_options import options
 
 if TYPE_CHECKING:

@@ -9,7 +9,8 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import DEFAULT_DB_ALIAS
 
 from tq.client.blocking import Client
-from tq.contrib.django.outbox import DjangoDatabase, alias_here, client_of
+from tq.contrib.django.outbox import alias_here
+from tq.contrib.django.outbox_relay import DjangoDatabase, client_of
 from tq.contrib.outbox import Relay, desk
 from tq.errors import TqError
 from tq.logs import FORMATS, LEVELS
