@@ -546,7 +546,7 @@ class HttpSection:
 
 @attrs.frozen
 class GrpcSection:
-    """The API by gRPC: see [http.md](http.md#grpc). It needs `pip install 'tq[grpc]'`."""
+    """The gRPC API. See [http.md](http.md#grpc), which also lists the packages that it requires."""
 
     listen: str = _key(
         "",

@@ -61,4 +61,5 @@ def test_an_app_submits() -> None:
 def test_a_command_says_what_it_lacks() -> None:
     done = alone("from tq.cli import program; program()")
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith("tq: typer is not installed: tq-client[worker] has ")
+    assert done.stderr.startswith("tq: typer is not installed")
+    assert "./deploy/client[worker]" in done.stderr

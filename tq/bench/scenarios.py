@@ -366,7 +366,7 @@ def tls(scale: Scale) -> Iterator[Line]:
     clusters that are at rest otherwise."""
     about = "over TLS with a key"
     if not can_make_certificates():
-        yield Line("tls", about, None, "/s", None, "higher", "needs certificates: pip install 'tq[certs]'")
+        yield Line("tls", about, None, "/s", None, "higher", "needs certificates: pip install cryptography")
         return
     seconds = min(scale.seconds, PAIR_SECONDS_MAX)
     short = attrs.evolve(scale, work_seconds=min(scale.work_seconds, PAIR_SECONDS_MAX))
@@ -396,7 +396,7 @@ def strangers(scale: Scale) -> Iterator[Line]:
     those who make them need the same processors."""
     about = "submit_many of 100 beside"
     if not can_make_certificates():
-        yield Line("strangers", about, None, "/s", None, "higher", "needs certificates: pip install 'tq[certs]'")
+        yield Line("strangers", about, None, "/s", None, "higher", "needs certificates: pip install cryptography")
         return
     count = int(STRANGERS_PER_SECOND * scale.seconds)
     with (

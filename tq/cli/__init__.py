@@ -29,4 +29,8 @@ def _is_ours(error: ModuleNotFoundError) -> bool:
 
 
 def _lacks(error: ModuleNotFoundError) -> str:
-    return f"tq: {error.name} is not installed: tq-client[worker] has what workers need, and tq what brokers need"
+    return (
+        f"tq: {error.name} is not installed. In a clone of the tq repository, run "
+        "`pip install './deploy/client[worker]'` for a worker. "
+        "For a broker, uninstall tq-client and run `pip install .`."
+    )

@@ -110,7 +110,9 @@ def load_signing() -> ModuleType:
     try:
         from tq.cli import signing
     except ImportError as error:
-        raise ConfigError(f"certificates need {error.name}: pip install 'tq[certs]'") from error
+        raise ConfigError(
+            f"cannot create certificates: {error.name} is not installed. Run `pip install 'cryptography>=45'`."
+        ) from error
     return signing
 
 

@@ -52,7 +52,7 @@ def web(
     ] = None,
     key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="Its private key, PEM.")] = None,
     grpc: Annotated[
-        str | None, typer.Option("--grpc", metavar="HOST:PORT", help="Address for gRPC; needs tq[grpc].")
+        str | None, typer.Option("--grpc", metavar="HOST:PORT", help="Address for gRPC. Requires grpcio.")
     ] = None,
     grpc_cert_file: Annotated[
         Path | None, typer.Option("--grpc-cert-file", metavar="FILE", help="Certificate for gRPC over TLS, PEM.")

@@ -8,7 +8,7 @@
         handle = await send_mail.asubmit(mail.to, mail.body)
         return {"task": handle.id}
 
-Wants FastAPI or Starlette, which you have: ``pip install tq[fastapi]``.
+Requires FastAPI or Starlette: ``pip install fastapi``.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ headers (``traceparent``, or whatever your propagator writes). Each attempt is a
 **link** to the submit and a trace of its own: a task may start hours later, or ten times, and a trace that waits for
 it would never end. ``child=True`` makes it a child of the submit instead, for tasks that follow at once.
 
-Wants ``opentelemetry-api``: ``pip install tq[otel]``. Without an SDK that is set
-up, nothing is written and nothing travels.
+Requires the OpenTelemetry API: ``pip install opentelemetry-api``. Without a configured SDK, no spans are recorded and
+no context is propagated.
 """
 
 from __future__ import annotations

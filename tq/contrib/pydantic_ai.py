@@ -6,7 +6,7 @@
     async def answer(question: str) -> str:
         return (await agent.run(question)).output
 
-Outside of a task nothing is remembered. Wants Pydantic AI, which you have: ``pip install tq[pydantic-ai]``.
+Outside a task, no results are stored. Requires Pydantic AI: ``pip install 'pydantic-ai-slim>=2.82,<3'``.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ An event has the task's id, type, queue and attempt as tags, and what the task h
 what the task does not get over by itself: an error after which it runs again is not, unless you want that
 (``retried=True``).
 
-Wants ``sentry-sdk``: ``pip install tq[sentry]``. Without ``init`` nothing is sent.
+Requires the Sentry SDK: ``pip install sentry-sdk``. Nothing is sent until you call ``sentry_sdk.init``.
 """
 
 from __future__ import annotations

@@ -299,7 +299,10 @@ def _grpc_server(
     try:
         from tq.web.grpc_server import GrpcServer
     except ImportError as error:
-        raise ConfigError("gRPC needs grpcio: pip install 'tq[grpc]'") from error
+        raise ConfigError(
+            f"cannot serve gRPC: {error.name} is not installed. "
+            "Run `pip install grpcio grpcio-health-checking grpcio-reflection`."
+        ) from error
     return GrpcServer(address, pair, new_client, proxies, clock)
 
 

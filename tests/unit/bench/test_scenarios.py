@@ -36,7 +36,7 @@ def test_who_cannot_make_certificates_is_told_what_to_install(monkeypatch: pytes
     monkeypatch.setattr(scenarios, "can_make_certificates", lambda: False)
     (line,) = SCENARIOS["tls"](QUICK)
     assert line.value is None
-    assert "pip install 'tq[certs]'" in line.note
+    assert "pip install cryptography" in line.note
 
 
 def test_failover_is_measured_with_both_profiles(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -155,7 +155,10 @@ class Page:
 def _check_grpc(address: str) -> None:
     """Raises ConfigError: the child could not serve it."""
     if find_spec("grpc_reflection") is None:
-        raise ConfigError("grpc.listen needs grpcio: pip install 'tq[grpc]', or leave grpc.listen empty")
+        raise ConfigError(
+            "grpc.listen is set, but gRPC is not installed. Leave grpc.listen empty, or run "
+            "`pip install grpcio grpcio-health-checking grpcio-reflection`."
+        )
     for listener in addresses.open_listeners("grpc.listen", address):
         listener.close()
 

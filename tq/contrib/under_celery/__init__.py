@@ -3,7 +3,7 @@
     broker_url = "tq://broker1:7379,broker2:7379"
     result_backend = "tq://broker1:7379,broker2:7379"
 
-Wants ``celery``: ``pip install tq[celery]``. Nothing here is imported by users: Celery finds it by the ``tq``
+Requires Celery 5.5 or a later 5.x. Nothing here is imported by users: Celery finds it by the ``tq``
 of the URL. (Not to be taken for ``tq.contrib.celery``, which has the shape of Celery's calls for tasks that
 tq's own worker runs, and needs no Celery.)
 """
