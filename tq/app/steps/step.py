@@ -190,21 +190,24 @@ def step(
     key: Key | None = None,
     undo: BoundTask[..., Any] | None = None,
 ) -> Any:
-    """Have the task remember what a call returns: a later run of its function, after a failure, a crash or a wait, gets
-    that again at once, and nothing is done twice. ``step(f)(...)``, or ``@step`` over ``f``.
+    """Make a function a step of a durable task, as ``@step`` or ``step(function)(...)``.
 
-    What must not happen twice is a step, and what may come out differently: time, chance, a query. It runs again only
-    if its worker dies before the result is stored; then ``current().step_id`` is the same.
+    tq stores the result of each call. When the task is replayed after a failure, a crash or a wait, the call returns
+    the stored result without running the function. Put side effects and non-deterministic work (time, randomness,
+    queries) into steps.
+
+    A step runs at least once: it runs again if it raises, or if its worker dies before the result is stored. Pass
+    ``current().step_id``, which stays the same, as the idempotency key of an external effect.
 
     Args:
-        function: ``def`` or ``async def``. What it returns must be what a task can return.
-        key: what a call is known by instead of its arguments: a value, or a function of the arguments, or of some. For
-            what costs money, what is large, and what cannot be carried.
-        undo: a task that takes what the function takes. It is submitted if the task whose step this is does not
-            complete: that of the last step first.
+        function: A ``def`` or ``async def`` function whose result can be serialized like a task's result.
+        key: Identifies a call instead of its arguments. Either a value, or a function that takes some or all of the
+            arguments. Use it for calls that cost money, and for arguments that are large or not serializable.
+        undo: The compensation: a task with the same parameters as the function. If the durable task does not
+            complete, tq submits the compensations of its steps in reverse order.
 
     Raises:
-        InvalidRequest: the function has no name of its own, and there is no ``key``.
+        InvalidRequest: The function has no name of its own, and no ``key`` was given.
     """
 
     def declare(function: Callable[..., Any]) -> _Step[..., Any]:
