@@ -12,9 +12,18 @@ RUNS ?=
 KIND ?=
 LINKS ?=
 HOSTS ?=
+RETRY ?=
+
+PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
+FAST_TESTS := tests/unit tests/test_layers.py tests/cluster/test_readme.py tests/cluster/test_app.py
+FAILOVER_TEST := tests/cluster/test_three_nodes.py::test_the_leader_dies_and_what_was_accepted_is_done
+SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
+
+# The tests start hundreds of processes. Without cached bytecode, each process would compile all of tq.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: test-failed help install demo cluster cluster-up cluster-down test check format pages bench bench-peers torture sim soak mutants powerloss containers celery-guide release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages bench bench-peers torture sim soak mutants powerloss containers celery-guide release clean
 
 help:  ## what can be made
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -39,11 +48,16 @@ cluster-up: $(INSTALLED)  ## the same in the background; returns when a leader i
 cluster-down: $(INSTALLED)  ## stop the three nodes
 	@$(BIN)/python -m cluster.up --down
 
-test: $(INSTALLED)  ## all tests, in their short forms
-	$(BIN)/python -m tests
+test: $(INSTALLED)  ## run the unit tests, and smoke tests with real brokers and workers
+	$(PYTEST) --numprocesses=2 $(FAST_TESTS) $(FAILOVER_TEST)
 
-test-failed: $(INSTALLED)  ## the tests that failed the last time, once more
-	$(BIN)/python -m tests --failed
+# A machine that stalls can fail a test of real processes. RETRY=1 runs the failed tests once more, but only after a
+# complete run (exit status 1). Both runs are printed.
+test-slow: $(INSTALLED)  ## run all other tests: simulations, models, upgrades and real processes [RETRY=1]
+	$(PYTEST) --numprocesses=3 $(SLOW_TESTS) --cache-clear \
+		$(if $(RETRY),|| { test $$? = 1 && $(PYTEST) $(SLOW_TESTS) --last-failed --last-failed-no-failures=none; })
+
+test-all: test test-slow  ## run every test
 
 check: $(INSTALLED)  ## types, lint, format
 	$(BIN)/python -m mypy

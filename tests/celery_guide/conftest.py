@@ -25,7 +25,7 @@ URL = "GUIDE_URL"
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "short: also in `make test`")
+    config.addinivalue_line("markers", "short: also in `make test-slow`")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
