@@ -231,6 +231,14 @@ class NodeStanding(enum.StrEnum):
     REMOVED = "removed"
 
 
+class RefusalKind(enum.StrEnum):
+    """Why a node rejects a peer, as ``peers.*.refused_kind`` in the cluster status reports it."""
+
+    EMPTY = "empty"  # the peer has an empty data directory
+    DUPLICATE = "duplicate"  # the same, but the member of that name was running at the same time
+    OTHER = "other"
+
+
 NODE_KEYS: Final = (
     "id", "address", "reachable", "reason", "role", "waits", "term", "leader", "last", "last_term", "commit", "applied", "lag", "checkpointed", "serving", "joining",
     "disk_free_bytes", "disk_is_low", "disk_full_in_ms", "sync_p99_ms", "wall_ms", "clock_offset_ms", "clock", "log_time_ahead_ms", "uptime_ms", "version", "revision", "tzdata", "page", "certificate_ends_ms", "warnings", "clients_without_key", "without_leader_ms", "peers",

@@ -195,13 +195,11 @@ def test_what_cannot_be_done_is_refused_in_words() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    with pytest.raises(InvalidRequest, match=r"no node has heard of n4: start its broker\. Its cluster\.peers must"):
+    with pytest.raises(InvalidRequest, match=r"no node has heard of n4: start its broker"):
         change(cluster, "add", "n4")
-    with pytest.raises(
-        InvalidRequest, match="3 nodes cannot spare one: add another first, and it takes the place of n2"
-    ):
+    with pytest.raises(InvalidRequest, match=r"cannot remove n2: .* at least 3"):
         change(cluster, "remove", "n2")
-    with pytest.raises(InvalidRequest, match="n9 is no node of this cluster, which has n1, n2 and n3"):
+    with pytest.raises(InvalidRequest, match=r"cannot remove n9: .* n1, n2 and n3"):
         change(cluster, "plan", "", remove=["n9"])
 
 
@@ -462,7 +460,7 @@ def test_who_says_the_address_of_another_node_stays_outside() -> None:
     cluster.start("n4")
     cluster.run(2_000)
     with pytest.raises(
-        InvalidRequest, match=rf"n4 says that it listens at {other.client}, .* of n2: mend its cluster\.peers"
+        InvalidRequest, match=rf"n4 says that it listens at {other.client}, .* of n2: correct its cluster\.peers"
     ):
         change(cluster, "add", "n4")
 

@@ -181,7 +181,7 @@ def test_of_two_that_are_left_none_goes_before_three_vote():
     group.kill("n4")
     group.run(READY_MS + 500)
     group.run_until(lambda: group.remove(dead), 5_000, "removed")
-    with pytest.raises(InvalidRequest, match="3 nodes cannot spare one"):
+    with pytest.raises(InvalidRequest, match="at least 3 voters"):
         group.node(group.elect()).remove_member(other)
 
 

@@ -78,10 +78,11 @@ class Member:
         identity.refusal = node.refusal
         identity.is_gone = node.is_gone
         identity.belongs = lambda name: name in node.voting.members
-        broker.leadership.adding.emptied = identity.emptied
+        broker.leadership.adding.refusals = table.refusals.current
         table.on_farewell = self._heard_farewell
         self._waiting_room = broker.leadership.adding.waiting_room
         self._waiting_room.on_change = self._connect_all
+        broker.status.peer_statistics = self._waiting_room.ways = table.report
         self._members_changed()
         if identity.was_added:
             table.hear_again()

@@ -33,8 +33,6 @@ MARK_S = 600
 """So much of its life, at most, can be missing from a copy of the data directory that is taken for the latest one."""
 ASK_S = 2.0
 """So long the others have to answer before a node leads alone, or takes itself for a member."""
-REFUSED_MAX = 32
-"""Nodes that are remembered as refused: whoever has the secret may come with any name."""
 
 
 class Peers:
@@ -45,7 +43,6 @@ class Peers:
         self._member: Member | None = None
         self._configured = [entry for entry in config.cluster.peers if entry.id != config.node.id]
         self._progress = trio.Event()
-        self._refused: dict[str, str] = {}  # why, by node; those that were refused when they last came
         server_tls, client_tls = tls.contexts(config.tls) if config.tls.is_on else (None, None)
         self.secrets = secrets_of(secret)
         self._transport = PeerTransport(
@@ -129,19 +126,14 @@ class Peers:
     def attach(self, node: Node, broker: Broker) -> None:
         """From now on they get what is for them."""
         self._member = Member(self._identity, node, broker, self.table, self._connect)
-        broker.status.peer_statistics = broker.leadership.adding.waiting_room.ways = self.statistics
 
     def detach(self) -> None:
         self._member = None
         self._identity.refusal = self._identity.belongs = self._identity.is_gone = None
 
     def statistics(self) -> dict[str, dict[str, Any]]:
-        """By node: see ``PeerTable.statistics``, and why it was refused here, if it was. Nodes that are not of this
-        cluster stand there too, if they came."""
-        found: dict[str, dict[str, Any]] = {id: {"refused": why} for id, why in self._refused.items()}
-        for id, told in self.table.statistics().items():
-            found[id] = {**told, "refused": self._refused.get(id)}
-        return found
+        """Return the state of each connection; see ``PeerTable.report``."""
+        return self.table.report()
 
     # ---- inside -----------------------------------------------------------------------------------
 
@@ -149,10 +141,11 @@ class Peers:
         self._transport.set_peers(_addresses(others))
 
     def _judge(self, ident: Ident) -> str | None:
-        refusal = self._identity.judge(ident)
-        if refusal is not None or ident.marks is not None or not self._identity.is_older_copy(ident):
-            self._note(ident.node_id, refusal)  # else its marks follow, which decide
-        return refusal
+        """A rejected node reconnects every second, so only a new rejection or a new reason is logged."""
+        reason = self._identity.judge(ident)
+        if reason is not None and self.table.refusals.is_new(ident.node_id, reason):
+            self._log.warning("refused a node", peer=ident.node_id, reason=reason)
+        return reason
 
     def _identity_changed(self) -> None:
         identity = self._identity
@@ -165,15 +158,6 @@ class Peers:
         self.table.introduce_again()
         self._progress.set()
         self._progress = trio.Event()
-
-    def _note(self, node_id: str, refusal: str | None) -> None:
-        """A node that is refused comes again each second: that is logged when it begins, or the reason changes."""
-        if refusal is None:
-            self._refused.pop(node_id, None)
-        elif self._refused.get(node_id) != refusal:
-            self._log.warning("refused a node", peer=node_id, reason=refusal)
-            if node_id in self._refused or len(self._refused) < REFUSED_MAX:
-                self._refused[node_id] = refusal
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         if self._member is None:

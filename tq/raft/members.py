@@ -78,6 +78,11 @@ class Voters:
     admitted: Mapping[str, Admission] = attrs.field(factory=dict)
 
     @property
+    def names(self) -> set[str]:
+        """All members, whether or not they vote."""
+        return {*self.ids, *self.admitted}
+
+    @property
     def joining(self) -> list[str]:
         """Whose directory was replaced, and who votes again from the next list on."""
         return [id for id in self.followers if self.admitted[id].standing is Standing.VOTES]
@@ -154,12 +159,16 @@ class Members:
     Args:
         stored: what the file has.
         entries: what the log has, in order.
+
+    Attributes:
+        names: every node in any list that this process has seen, including lists that have since been compacted.
     """
 
     def __init__(self, disk: Disk, stored: Voters | None, entries: list[Voters]) -> None:
         self._disk = disk
         self._stored = stored
         self._entries = entries
+        self.names = {name for voters in [stored, *entries] if voters is not None for name in voters.names}
 
     @property
     def current(self) -> Voters | None:
@@ -181,6 +190,7 @@ class Members:
             self._entries.append(decode(payload, index))
         except ValueError as error:
             raise InternalError(f"entry {index} has no list of voters: {error}") from error
+        self.names |= self._entries[-1].names
 
     def cut(self, index: int) -> None:
         """Entries from ``index`` on are gone."""
@@ -213,6 +223,7 @@ class Members:
         self._disk.rename(temporary, PATH)
         self._disk.sync_directory(DIRECTORY)
         self._stored = voters
+        self.names |= voters.names
 
 
 def load(disk: Disk) -> Voters | None:

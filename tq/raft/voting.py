@@ -123,6 +123,11 @@ class Voting:
         """All that belong to the group, this node too if it does."""
         return sorted({*self.voters, *self.admitted})
 
+    @property
+    def former_members(self) -> set[str]:
+        """The removed nodes that this node still has a record of. A restart forgets those in compacted entries only."""
+        return {*self._founders, *self._journal.members.names} - set(self.members)
+
     def standings(self) -> dict[str, NodeStanding]:
         """What each member is, for people; empty: the log has not come yet."""
         found = standings(self.voters, self.admitted) if self.voters else {}
@@ -261,7 +266,7 @@ class Voting:
         if gone and (away := missing(self.voters, seats, is_away=is_away)):
             raise InvalidRequest(
                 f"{listed(gone)} cannot be removed now: {listed(away)} would vote instead, and cannot be reached. Start "
-                "what is down, or add another node first"
+                f"{listed(away)}, or add another node first"
             )
         return to_come(self._node_id, self.voters, seats, is_away=is_away)
 
@@ -282,11 +287,13 @@ class Voting:
 
     def _without(self, seats: Seats, name: str) -> Seats:
         if name not in seats:
-            raise InvalidRequest(f"{name} is no node of this cluster, which has {listed(self.members)}")
+            raise InvalidRequest(f"cannot remove {name}: it is not a member. The members are {listed(self.members)}")
         staying = [id for id, seat in seats.items() if id != name and seat.standing is not Standing.LEAVES]
         if len(staying) < (1 if len(self.voters) == 1 else limits.RAFT_VOTERS_SAFE_MIN):
-            what = f"{len(staying) + 1} nodes cannot spare one" if staying else "a single node cannot go"
-            raise InvalidRequest(f"{what}: add another first, and it takes the place of {name}")
+            why = (
+                f"the cluster needs at least {limits.RAFT_VOTERS_SAFE_MIN} voters" if staying else "it is the only node"
+            )
+            raise InvalidRequest(f"cannot remove {name}: {why}. Add a replacement first with `tq cluster add NODE`")
         return {**seats, name: attrs.evolve(seats[name], standing=Standing.LEAVES)}
 
     def _seats(self) -> Seats:

@@ -166,7 +166,5 @@ def test_answers_of_another_directory_are_dropped_and_it_is_told_when_others_may
 
 def test_the_last_one_cannot_go(journal):
     voting = Voting("n1", ("n1",), journal, {"n1": OLD["n1"]})
-    with pytest.raises(
-        InvalidRequest, match="a single node cannot go: add another first, and it takes the place of n1"
-    ):
+    with pytest.raises(InvalidRequest, match="cannot remove n1: it is the only node"):
         voting.let_go("n1", 1, waits=False)

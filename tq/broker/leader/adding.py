@@ -1,12 +1,12 @@
-"""Nodes are added to the cluster, and let go: the leader's part. docs/operations.md has the operator's,
-raft/voting.py and growing.py what the log says of it, and why that is safe.
+"""The leader's part of adding and removing nodes.
 
-All of it may be asked again: what is so already is left as it is.
+docs/operations.md describes the operator's part. raft/voting.py and raft/growing.py describe the log entries and why
+they are safe. Every request is idempotent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -15,8 +15,10 @@ from tq.broker.context import NodeContext
 from tq.broker.joining import Newcomer
 from tq.broker.leader.replacing import Done, Replacing, name_of, names_of
 from tq.broker.leader.waiting_room import WaitingRoom
+from tq.config import PeerEntry
 from tq.errors import Backpressure, InvalidRequest, TqError
 from tq.raft.members import Standing
+from tq.raft.transport.refusals import Refusal
 from tq.words import listed
 
 
@@ -27,15 +29,16 @@ class Adding:
 
     Attributes:
         waiting_room: new nodes, which can be added.
-        emptied: members whose data directory is lost; see ``Identity``.
+        refusals: returns the nodes that this node currently rejects.
     """
 
     def __init__(self, context: NodeContext, replacing: Replacing, refusal: Callable[[], TqError | None]) -> None:
         self.waiting_room = WaitingRoom(context)
-        self.emptied: Mapping[str, bytes] = {}
+        self.refusals: Callable[[], Mapping[str, Refusal]] = dict
         self._node = context.node
         self._node_id = context.id
         self._roster = context.routing.roster
+        self._reachable = context.routing.reachable
         self._has_door = len(context.config.cluster.peers) > 1
         self._wake = context.wake
         self._log = context.log
@@ -43,20 +46,27 @@ class Adding:
         self._refusal = refusal
 
     def plan(self, add: object, remove: object) -> dict[str, Any]:
-        """What would become of the votes if these were added and removed; nothing is done. With none: what is to come.
-        replaced: members that would lose their old data directory.
+        """Check a change and describe its outcome without making it. With empty lists, describe the pending changes.
 
-        Raises NotLeader, InvalidRequest: that cannot be done now.
+        The result has the current ``members`` and ``voters``, the voters after each of the remaining ``steps``, the
+        members whose data directory would be ``replaced``, and the nodes of ``remove`` that are already ``removed``.
+
+        Raises:
+            NotLeader: this node is not the leader.
+            InvalidRequest: the change is not possible now.
         """
         voting = self._node.voting
         self._replacing.check_leads()
         new, gone = names_of("add", add), names_of("remove", remove)
+        others = list(self._roster.nodes)
         for name in new:
             if name not in voting.members:
-                self._check_new(name)
-        replaced = [name for name in new if self._is_emptied(name)]
+                others.append(self._check_new(name, others).entry)
+        replaced = [name for name in new if self._empty_directory(name) is not None]
         for name in replaced:
             self._replacing.ask(name, None, _nothing)
+        removed = [name for name in gone if name in voting.former_members]
+        gone = [name for name in gone if name not in removed]
         for name in gone:
             self._check_majority(name)
         steps = voting.plan(new, gone, self._node.is_away)
@@ -65,6 +75,7 @@ class Adding:
             "voters": list(voting.voters),
             "steps": [list(voters) for voters in steps],
             "replaced": replaced,
+            "removed": removed,
         }
 
     def add(self, name: object, done: Done) -> None:
@@ -75,14 +86,14 @@ class Adding:
         """
         name = name_of(name)
         self._replacing.check_leads()
-        if self._is_emptied(name):
-            self._replacing.ask(name, self.emptied[name], done)
+        if (incarnation := self._empty_directory(name)) is not None:
+            self._replacing.ask(name, incarnation, done)
             return
         self._check_written()
         self._replacing.check_room()
         seat = self._node.voting.admitted.get(name)
         if seat is None:
-            newcomer = self._check_new(name)
+            newcomer = self._check_new(name, self._roster.nodes)
             if not self._replacing.is_asked_for(name, newcomer.incarnation):
                 where = newcomer.entry.peer, newcomer.entry.client
                 others = {entry.id: (entry.peer, entry.client) for entry in self._roster.nodes}
@@ -117,9 +128,18 @@ class Adding:
                 with suppress(TqError):  # it cannot be yet
                     self.add(newcomer.entry.id, _nothing)
 
-    def _is_emptied(self, name: str) -> bool:
-        seat = self._node.voting.admitted.get(name)
-        return seat is not None and name in self.emptied and self.emptied[name] != seat.incarnation
+    def _empty_directory(self, name: str) -> bytes | None:
+        """Return the incarnation of the empty data directory with which a member is currently trying to connect.
+
+        Raises:
+            InvalidRequest: the member is also running with its own directory.
+        """
+        seat, refusal = self._node.voting.admitted.get(name), self.refusals().get(name)
+        if seat is None or refusal is None or not refusal.is_empty or refusal.ident.incarnation == seat.incarnation:
+            return None
+        if refusal.is_duplicate and name in self._reachable:
+            raise InvalidRequest(f"cannot add {name}: {refusal.text}")
+        return refusal.ident.incarnation
 
     def _check_written(self) -> None:
         """Raises Backpressure: what was asked for before may concern the same node, and the log does not say it yet."""
@@ -138,27 +158,29 @@ class Adding:
         if refusal is not None:
             raise refusal
 
-    def _check_new(self, name: str) -> Newcomer:
-        """Raises InvalidRequest: it cannot be added now."""
+    def _check_new(self, name: str, others: Sequence[PeerEntry]) -> Newcomer:
+        """Return the waiting node, or raise InvalidRequest with the reason why it cannot join ``others`` now."""
         if not self._has_door:
             raise InvalidRequest(
                 f"{self._node_id} runs as a single node, which others cannot connect to: give its configuration cluster.peers, "
                 "with itself and the new nodes, and cluster.secret_file, and restart it; then run this again"
             )
         newcomer = self.waiting_room.find(name)
+        if (refusal := self.refusals().get(name)) is not None and newcomer is None:
+            raise InvalidRequest(f"cannot add {name}: {refusal.text}")
         if newcomer is None:
             waiting = [found.entry.id for found in self.waiting_room.newcomers]
             who_does = f" ({listed(waiting)} wait{'s' if len(waiting) == 1 else ''} to be added)" if waiting else ""
             raise InvalidRequest(
-                f"no node has heard of {name}{who_does}: start its broker. Its cluster.peers must name a node of this cluster, and "
-                "its secret must be theirs. One that was removed needs a restart"
+                f"no node has heard of {name}{who_does}: start its broker. If it is running, its log shows why it cannot "
+                "connect. Its cluster.peers must list a node of this cluster, and it needs the same cluster secret"
             )
         entry = newcomer.entry
-        for node in self._roster.nodes:
+        for node in others:
             if shared := {entry.peer, entry.client} & {node.peer, node.client}:
                 raise InvalidRequest(
-                    f"{name} says that it listens at {min(shared)}, which is an address of {node.id}: mend its cluster.peers; "
-                    f"if that machine takes the place of {node.id}, start it under that name"
+                    f"{name} says that it listens at {min(shared)}, which is an address of {node.id}: correct its "
+                    f"cluster.peers. If that machine replaces {node.id}, start it under that name"
                 )
         if obstacle := self.waiting_room.obstacle(name):
             member, why = obstacle

@@ -55,7 +55,7 @@ class WaitingRoom:
     """
     Attributes:
         on_change: called when there are others to be connected with.
-        ways: set by who has the connections; see ``Peers.statistics``.
+        ways: returns the state of each connection; see ``PeerTable.report``.
     """
 
     def __init__(self, context: NodeContext) -> None:

@@ -138,6 +138,11 @@ class Link:
         """The peer speaks our protocol; who it is may not be known yet."""
         return self._handshake is None or self._handshake.is_greeted
 
+    @property
+    def heard_ms(self) -> int:
+        """The monotonic time at which data last arrived."""
+        return self._heard_ms
+
     def tell_marks(self, marks: Marks) -> None:
         """On a connection that was dialed from here."""
         self.outbox.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + marks.encode())

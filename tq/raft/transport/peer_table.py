@@ -14,7 +14,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
@@ -22,6 +22,7 @@ from tq import limits
 from tq.raft.transport.handshake import Side
 from tq.raft.transport.link import Ident, Judge, Link
 from tq.raft.transport.redial import Redial
+from tq.raft.transport.refusals import Refusals
 from tq.words import NOT_TRIED
 from tq.world import Clock, Random
 
@@ -87,6 +88,7 @@ class PeerTable:
 
     Attributes:
         on_farewell: called when another node says that this one is REMOVED, or OUTDATED, with its words.
+        refusals: the nodes that ``judge`` currently rejects.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class PeerTable:
         on_change: OnChange, on_gone: OnGone, stop: Callable[[str], None], clock: Clock, random: Random,
     ) -> None:  # fmt: skip
         self.on_farewell: Callable[[bytes, str], None] = lambda _code, _words: None
+        self.refusals = Refusals(clock)
         self._me = me
         self._secret = secret
         self._judge = judge
@@ -183,6 +186,13 @@ class PeerTable:
             }
         return found
 
+    def report(self) -> dict[str, dict[str, Any]]:
+        """Return ``statistics`` together with the current rejections, including those of nodes that are not peers."""
+        found = {peer: {**way, "refused": None, "refused_kind": None} for peer, way in self.statistics().items()}
+        for peer, refusal in self.refusals.current().items():
+            found.setdefault(peer, {}).update(refused=refusal.text, refused_kind=refusal.kind.value)
+        return found
+
     # ---- for who moves the bytes ------------------------------------------------------------------
 
     def due_ms(self, peer: str) -> int:
@@ -266,7 +276,23 @@ class PeerTable:
     # ---- inside -----------------------------------------------------------------------------------
 
     def _new_link(self, side: Side, ident: Ident) -> Link:
-        return Link(side, ident, self._secret, self._judge, self._clock, self._random)
+        return Link(side, ident, self._secret, self._check, self._clock, self._random)
+
+    def _check(self, ident: Ident) -> str | None:
+        """Return the verdict of ``judge``, and record it."""
+        reason = self._judge(ident)
+        if reason is None:
+            self.refusals.accepted(ident)
+        else:
+            self.refusals.rejected(ident, reason, self._rival_heard_ms(ident))
+        return reason
+
+    def _rival_heard_ms(self, ident: Ident) -> int | None:
+        """Return when data last arrived from another data directory that is connected under the same name."""
+        rival = self._heard.get(ident.node_id)
+        if rival is None or rival.link.peer is None or rival.link.peer.incarnation == ident.incarnation:
+            return None
+        return rival.link.heard_ms
 
     def _usable(self, peer: str) -> Connection | None:
         dialed = self._dialed.get(peer)
