@@ -290,6 +290,12 @@ class ClusterSection:
         "For machines that come and go, as pods do. Only with an empty data directory, and a name that no node has. "
         "Such a node need not stand in `peers`: then `node.id` is the name of its host.",
     )
+    bootstrap: Literal["true", "false"] = _key(
+        "true",
+        "Whether nodes with empty data directories may create a new cluster.",
+        "Set it to false once the cluster exists, so that lost or unmounted disks can never lead to a second cluster. "
+        "An empty node can still be added, be rebuilt, or join a restored node. A node without peers does not start.",
+    )
     profile: Literal["default", "fast"] = _key(
         "default",
         "Raft timing: default = 150 ms heartbeats, 600-1,200 ms elections; fast = 50, 200-400.",

@@ -240,6 +240,8 @@ PEER_PING_MS: Final = 1 * SECOND_MS  # of silence
 PEER_SILENCE_MS: Final = 5 * SECOND_MS  # after which a connection is given up
 PEER_DIAL_MS_MIN: Final = 50  # between two tries, doubled each time
 PEER_DIAL_MS_MAX: Final = 1 * SECOND_MS
+# An empty node waits this long before it founds a cluster. Existing members reconnect within 1.5 * PEER_DIAL_MS_MAX.
+BOOTSTRAP_WAIT_MS: Final = 2 * PEER_DIAL_MS_MAX
 
 # ---- ports -----------------------------------------------------------------------------------------
 PORT_CLIENT: Final = 7379
