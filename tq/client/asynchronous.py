@@ -58,7 +58,7 @@ def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[
         steps = of(self._verbs, *args, **kwargs)
         outbox = outbox_here() if may_be_kept else None
         if outbox is not None:
-            steps = keeping(steps, outbox)
+            steps = keeping(steps, outbox, self._verbs)
         if self._chain is not None:
             steps = self._chain.around(name, steps)
         result: T = await (self._run(steps) if outbox is None else awaiting(self._run, steps))

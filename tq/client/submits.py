@@ -17,6 +17,7 @@ from tq.client.steps import Ask, Await, Begin, Verb, bind, expect
 from tq.client.values import items
 from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, PayloadTooLarge, ProtocolError, TqError
 from tq.protocol import messages as m
+from tq.protocol.addresses import Address
 from tq.world import Clock, Random
 
 BATCHES_BEGUN_MAX = 4  # of one submit_many, not yet answered
@@ -24,6 +25,9 @@ REFUSALS = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_don
 
 
 class Submits(Asking):
+    destination: tuple[Address, ...] = ()
+    """The configured broker addresses, which outbox rows record. Empty if the client uses the built-in default."""
+
     def __init__(
         self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: Chain | None = None
     ) -> None:

@@ -8,7 +8,8 @@ from typing import Any, Generic, ParamSpec
 from django.db import DEFAULT_DB_ALIAS, transaction
 
 from tq.app.task import BoundTask
-from tq.contrib.django.outbox import alias_here, outbox_of_transaction
+from tq.client.kept import keeping_in, outbox_here
+from tq.contrib.django.outbox import TransactionOutbox, outbox_of_transaction
 
 P = ParamSpec("P")
 
@@ -57,10 +58,23 @@ def on_commit(task: BoundTask[P, Any], using: str | None = None, *, robust: bool
 
 
 def after_commit(submit: Callable[[], Any], using: str | None = None, *, robust: bool = True) -> None:
-    """Now, if there is no transaction; then nobody else's callback is at stake, and what it raises is raised here. Now,
-    too, if the transaction has an outbox: the row of the task is committed with it."""
-    if (using or DEFAULT_DB_ALIAS) == alias_here() and outbox_of_transaction() is not None:
-        submit()
+    """Call ``submit`` so that its task exists only if the transaction of ``using`` commits.
+
+    If the transaction has an outbox, ``submit`` runs now and writes a row. Without a transaction it also runs now, and
+    its errors are raised because no other commit hook depends on it.
+    """
+    outbox = outbox_of(using)
+    if outbox is not None:
+        with keeping_in(outbox):
+            submit()
         return
     has_others = transaction.get_connection(using).in_atomic_block
     transaction.on_commit(submit, using=using, robust=robust and has_others)
+
+
+def outbox_of(using: str | None) -> TransactionOutbox | None:
+    """Return the active outbox in the database ``using``, from an ``outbox()`` block or from ``TQ_OUTBOX``."""
+    for outbox in (outbox_here(), outbox_of_transaction()):
+        if isinstance(outbox, TransactionOutbox) and outbox.alias == (using or DEFAULT_DB_ALIAS):
+            return outbox
+    return None

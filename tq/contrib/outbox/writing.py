@@ -1,103 +1,156 @@
-"""The side of the caller: a submit becomes a row of the transaction that is open."""
+"""Writes submissions as rows of the application's open database transaction."""
 
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Final
 
 import attrs
 
-from tq.client.kept import Kept, keeping_in
+from tq.client.kept import Kept, Outbox, keeping_in
+from tq.contrib.outbox.destinations import join_type
 from tq.errors import InvalidRequest
 from tq.world import RealClock
 
 COLUMNS: Final = ("task", "type", "queue", "created_ms", "data")
 Rows = list[tuple[Any, ...]]
-Write = Callable[[Any, Rows], Awaitable[None] | None]
 
 
 def outbox(connection: Any) -> AbstractContextManager[None]:
-    """Within the block, what this thread (or coroutine) submits is written to the transaction of ``connection``: by an
-    ``App``, a ``Client`` or their asynchronous kin, single tasks, batches and workflows. It is sent once that is
-    committed, and never if it is rolled back. To wait for a result, or to read a task, still asks the brokers, who know
-    it when it was sent.
+    """Write the tasks submitted in the block to the transaction of ``connection`` instead of sending them.
 
-    connection: of ``sqlite3``, psycopg or Django; of SQLAlchemy a ``Session``, ``Connection`` or their asynchronous
-    kin. With an asynchronous one write ``await task.asubmit(...)``.
+    The block covers single tasks, batches and workflows that this thread or coroutine submits through any app or
+    client. A relay delivers them after the commit. A rollback discards them. The brokers do not know a task until it is
+    delivered, so you cannot read it or wait for it before then.
+
+    Args:
+        connection: a sqlite3, psycopg, psycopg2 or Django connection, or a SQLAlchemy ``Session``, ``Connection``,
+            ``AsyncSession`` or ``AsyncConnection``. With an asynchronous one, use ``await task.asubmit(...)``.
 
     Raises:
-        InvalidRequest: it is none of these.
+        InvalidRequest: ``connection`` is none of these, is closed, or is a session with several databases and no
+            default.
     """
-    return keeping_in(TableOutbox.of(connection))
+    return keeping_in(_outbox_for(connection))
 
 
 @attrs.frozen
 class TableOutbox:
-    _connection: Any
-    _write: Write
+    """An outbox that inserts rows into ``tq_outbox`` by calling ``insert_rows``."""
 
-    @classmethod
-    def of(cls, connection: Any) -> TableOutbox:
-        return cls(connection, _write_of(connection))
+    insert_rows: Callable[[Rows], Awaitable[None] | None]
 
     def write(self, kept: list[Kept]) -> Awaitable[None] | None:
-        now_ms = RealClock().wall_ms()
-        return self._write(self._connection, [(one.id, one.type, one.queue, now_ms, one.data) for one in kept])
+        return self.insert_rows(rows_of(kept))
 
 
-def insert(places: Sequence[str]) -> str:
-    return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(places)})"
+def rows_of(kept: list[Kept]) -> Rows:
+    """Return the values of ``COLUMNS`` for each request."""
+    now_ms = RealClock().wall_ms()
+    return [(one.id, join_type(one.type, one.destination), one.queue, now_ms, one.data) for one in kept]
 
 
-_MARKS: Final = insert(["?"] * len(COLUMNS))
+def insert(placeholders: Sequence[str]) -> str:
+    return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(placeholders)})"
+
+
+_QMARK: Final = insert(["?"] * len(COLUMNS))
 _FORMAT: Final = insert(["%s"] * len(COLUMNS))
 _NAMED: Final = insert([f":{name}" for name in COLUMNS])
 
 
-def _write_of(connection: Any) -> Write:
+def _outbox_for(connection: Any) -> Outbox:
     if isinstance(connection, sqlite3.Connection):
-        return _to_sqlite3
-    for base in type(connection).__mro__:
-        found = _WRITES.get(base.__module__.partition(".")[0])
-        if found is not None:
-            return found
-    raise InvalidRequest.of(
-        "connection", connection, "must be a connection of sqlite3, psycopg or Django, or SQLAlchemy's or its session"
+        try:
+            _ = connection.total_changes
+        except sqlite3.ProgrammingError as error:  # sqlite3 has no attribute that reports a closed connection.
+            raise _invalid(connection, str(error)) from error
+        return TableOutbox(partial(_insert_with_sqlite3, connection))
+    if _is_instance(connection, "psycopg.Connection", "psycopg2.extensions.connection"):
+        return TableOutbox(partial(insert_with_cursor, _open(connection)))
+    if _is_instance(connection, "psycopg.AsyncConnection"):
+        return TableOutbox(partial(_insert_with_async_cursor, _open(connection)))
+    if _is_instance(connection, "sqlalchemy.engine.Connection"):
+        return TableOutbox(partial(_insert_with_sqlalchemy, _open(connection), {}))
+    if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
+        return TableOutbox(partial(_insert_with_sqlalchemy, connection, {}))
+    if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.ext.asyncio.AsyncSession"):
+        return TableOutbox(partial(_insert_with_sqlalchemy, connection, _bind_options(connection)))
+    if _is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
+        return TableOutbox(partial(_insert_with_sqlalchemy, connection, _bind_options(connection())))
+    if _is_instance(
+        connection, "django.db.backends.base.base.BaseDatabaseWrapper", "django.utils.connection.ConnectionProxy"
+    ) and hasattr(connection, "in_atomic_block"):
+        from tq.contrib.django.outbox import outbox_of_connection
+
+        return outbox_of_connection(connection)
+    raise _invalid(
+        connection,
+        "it must be a connection of sqlite3, psycopg or Django, or a SQLAlchemy session or connection. Pass the object "
+        "that holds your transaction, not a URL, engine, pool, session factory or cursor.",
     )
 
 
-def _to_sqlite3(connection: Any, rows: Rows) -> None:
-    connection.executemany(_MARKS, rows)
+def _is_instance(value: object, *class_paths: str) -> bool:
+    """Check ``value`` against classes of optional libraries without importing them."""
+    paths = (path.rpartition(".") for path in class_paths)
+    return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
 
 
-def _to_cursor(connection: Any, rows: Rows) -> Awaitable[None] | None:
-    """Of psycopg and Django."""
-    cursor = connection.cursor()
-    if hasattr(cursor, "__aenter__"):
-        return _to_async_cursor(cursor, rows)
-    with cursor:
+def _open(connection: Any) -> Any:
+    if connection.closed:
+        raise _invalid(connection, "it is closed. Pass the open connection that holds your transaction.")
+    return connection
+
+
+def _invalid(connection: object, reason: str) -> InvalidRequest:
+    # The message shows only the type, because a URL or the repr of a connection can contain a password.
+    given = f"the class {connection.__name__}" if isinstance(connection, type) else f"this {type(connection).__name__}"
+    return InvalidRequest(f"cannot use {given} as the connection of outbox(): {reason}", detail={"field": "connection"})
+
+
+def _bind_options(session: Any) -> dict[str, Any]:
+    """Return the arguments of ``execute`` that choose the database for a session without a default one."""
+    from sqlalchemy import text
+    from sqlalchemy.exc import UnboundExecutionError
+
+    blocking = getattr(session, "sync_session", session)
+    try:
+        blocking.get_bind(mapper=None, clause=text(_NAMED))
+    except UnboundExecutionError as error:
+        # The mapping is public since SQLAlchemy 2.1.
+        binds = set((blocking.binds if hasattr(blocking, "binds") else blocking._Session__binds).values())
+        if len(binds) != 1:
+            raise _invalid(
+                session,
+                f"it is bound to {len(binds)} databases and has no default. Pass the connection of the database that "
+                'has the outbox, such as `session.connection(bind_arguments={"mapper": Order})`.',
+            ) from error
+        return {"bind_arguments": {"bind": binds.pop()}}
+    return {}
+
+
+def _insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
+    connection.executemany(_QMARK, rows)
+
+
+def insert_with_cursor(connection: Any, rows: Rows) -> None:
+    """Insert through a psycopg, psycopg2 or Django connection."""
+    with connection.cursor() as cursor:
         cursor.executemany(_FORMAT, rows)
-    return None
 
 
-async def _to_async_cursor(cursor: Any, rows: Rows) -> None:
-    async with cursor:
+async def _insert_with_async_cursor(connection: Any, rows: Rows) -> None:
+    async with connection.cursor() as cursor:
         await cursor.executemany(_FORMAT, rows)
 
 
-def _to_sqlalchemy(connection: Any, rows: Rows) -> Awaitable[None] | None:
+def _insert_with_sqlalchemy(connection: Any, options: dict[str, Any], rows: Rows) -> Awaitable[None] | None:
     from sqlalchemy import text
 
-    result = connection.execute(text(_NAMED), [dict(zip(COLUMNS, row, strict=True)) for row in rows])
+    result = connection.execute(text(_NAMED), [dict(zip(COLUMNS, row, strict=True)) for row in rows], **options)
     return result if isinstance(result, Awaitable) else None
-
-
-_WRITES: Final[dict[str, Write]] = {
-    "django": _to_cursor,
-    "psycopg": _to_cursor,
-    "psycopg2": _to_cursor,
-    "sqlalchemy": _to_sqlalchemy,
-}
-"""By the package that the connection's class is of."""
