@@ -90,7 +90,7 @@ def test_three_become_five_and_three_others_are_left() -> None:
         change(cluster, "remove", gone)
         cluster.run_until(lambda gone=gone: voters(cluster) and gone not in voters(cluster), 5_000, f"{gone} is gone")  # type: ignore[misc]
         cluster.run(1_000)
-        assert standings(shown(cluster, gone))[gone] == "removed"
+        assert cluster.broker(gone).routing.is_removed
         cluster.kill(gone)
         del cluster.hosts[gone]
     assert voters(cluster) == ("n3", "n4", "n5")
@@ -187,7 +187,7 @@ def test_who_was_removed_learns_it_though_no_leader_says_so() -> None:
     cluster.broker("n4").node.voting.was_removed = lambda _index: None  # type: ignore[method-assign]
     change(cluster, "remove", "n4")
     cluster.run(TELL_MS + 1_000)
-    assert standings(shown(cluster, "n4"))["n4"] == "removed"
+    assert cluster.broker("n4").routing.is_removed
     assert cluster.hosts["n4"].reachable == []
 
 

@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import structlog
 
@@ -47,12 +48,16 @@ from tq.broker.statistics.status import Status
 from tq.config import Config
 from tq.machine.answers import Applied
 from tq.protocol import messages as m
+from tq.protocol.connection import State
 from tq.raft.node import Node
 from tq.raft.reads import ReadEnd
 from tq.raft.transport.frames import CHANNEL_FORWARD
 from tq.store.store import Store
 from tq.store.txn import ReadTxn
 from tq.world import Clock, Disk, Random
+
+REMOVED_DRAIN_MS: Final = 1_000
+"""How long a removed node keeps a connection open for the responses to relayed requests."""
 
 
 def alone(_peer: str, _channel: int, _message: bytes) -> bool:
@@ -88,6 +93,7 @@ class Broker:
         self.connections: dict[Connection, None] = {}
         self.dirty: dict[Connection, None] = {}  # in order, both, so that a simulated run can be repeated
         self._relayed: dict[Connection, None] = {}  # of other nodes, with requests that are not answered
+        self._was_removed = False
         self._relayed_until_s: float | None = None  # they are, in this turn
         self.deadlines = Deadlines(clock, lambda: self.stir())
         self.routing = Routing(config, node, clock)
@@ -186,6 +192,7 @@ class Broker:
     def look(self) -> None:
         """What is due by time: deadlines, services of the leader, a checkpoint, the disk."""
         self.deadlines.run()
+        self._notice_removal()
         self.others.relay.send_again()
         self.others.moving.run_once()
         self.leadership.replacing.run_once()
@@ -291,6 +298,8 @@ class Broker:
     def is_ready(self) -> bool:
         """Clients may be sent here: this node leads and serves, or it follows and has what was accepted before it came.
         So one node of a cluster may be restarted after the other."""
+        if self.routing.is_removed:
+            return False
         if self.dispatch.is_stopping or self.is_serving:
             return self.is_serving and not self.dispatch.is_stopping
         needed_index = self.node.needed_index
@@ -311,6 +320,18 @@ class Broker:
         return self.routing.is_serving
 
     # ---- inside ------------------------------------------------------------------------------------
+
+    def _notice_removal(self) -> None:
+        """Send clients to a member when this node is removed. Their waits and event streams would never end here."""
+        is_new, self._was_removed = self.routing.is_removed and not self._was_removed, self.routing.is_removed
+        if not is_new:
+            return
+        self._context.log.warning("this node was removed from the cluster and serves no requests; stop it")
+        refusal = self.routing.refusal()
+        for connection in list(self.connections):
+            if not connection.is_relayed and connection.protocol.state is State.OPEN:
+                connection.send(m.GoAway(refusal.message, refusal.leader))
+                self.deadlines.after(REMOVED_DRAIN_MS, partial(connection.end, refusal))
 
     def _own_status(self) -> dict[str, Any]:
         return {

@@ -98,10 +98,15 @@ class Routing:
             self._way_lost_ms = self._clock.monotonic_ms()
 
     @property
+    def is_removed(self) -> bool:
+        """Whether this node was removed from the cluster. Its state is then out of date, and it serves nothing."""
+        return self._node.voting.removed
+
+    @property
     def leader(self) -> Leader:
         if self.is_serving:
             return Leader.HERE
-        if self._node.voting.removed:
+        if self.is_removed:
             return Leader.LOST  # nobody tells it any more who leads
         if self._node.leads_term:
             return Leader.SOON
@@ -126,11 +131,12 @@ class Routing:
 
     def refusal(self) -> NotLeader:
         """Why this node neither answers what needs a leader nor knows who does, or who does."""
-        if self._node.voting.removed:
+        if self.is_removed:
             return NotLeader(
-                f"{self._me} was removed from the cluster, so it accepts nothing; nothing was done. Connect to another node, "
-                "and stop this one",
+                f"{self._me} was removed from the cluster and serves no requests; nothing was done. Use the address of "
+                "a current member, and stop this broker",
                 retry_after=RETRY_S,
+                leader=self.leader_address,
             )
         elsewhere = self.leader_elsewhere
         if elsewhere is not None:
@@ -154,7 +160,11 @@ class Routing:
 
     @property
     def leader_address(self) -> str | None:
-        """Client address of the leader, if it is known."""
+        """The leader's client address, if it is known. A removed node returns the address of any member instead."""
+        if self.is_removed:
+            # The choice varies, so that a member that is down cannot trap the clients that follow this hint.
+            members = [peer.client for peer in self.roster.nodes if peer.id != self._me]
+            return members[self._clock.monotonic_ms() % len(members)] if members else None
         leader = self._node.leader_id
         if leader == self._me:
             return self._config.dialed_address

@@ -78,7 +78,7 @@ class Dispatch:
         writes = Writes(replica, leadership, auditing, jobs, clock, statistics.counters.submits)
         promises = PromiseRequests(replica, leadership)
         workers = WorkerRequests(replica, leadership, config.leases, context.random, auditing, statistics.mark)
-        operators = OperatorRequests(replica, leadership, statistics, status, authentication, auditing, routing.roster)
+        operators = OperatorRequests(replica, leadership, statistics, status, authentication, auditing, routing)
         keys = KeyRequests(replica, auditing, confirm, self._authorization.ending, authentication.used)
         schedules = CronRequests(replica, propose, auditing)
         subscriptions = Subscriptions(context.node, replica.applier, replica.events, replica.waits, routing)
@@ -156,6 +156,8 @@ class Dispatch:
                 raise Unsupported(f"{type(message).__name__} is not a request that this broker answers")
             if self.is_stopping:
                 raise BrokerUnavailable("this broker is stopping; nothing was done", retry_after=0.2)
+            if self._routing.is_removed and not isinstance(message, m.Hello):
+                raise self._routing.refusal()  # older workers follow a hint only after a successful HELLO
             leaked.check(message)
             if asker.principal is not ANYBODY:
                 self._authorization.judge(asker, message)

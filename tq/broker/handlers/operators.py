@@ -15,7 +15,7 @@ from tq.broker.access.authentication import Authentication
 from tq.broker.access.hidden_queues import is_seen_task
 from tq.broker.access.key_watch import ENDING
 from tq.broker.asker import Asker
-from tq.broker.forwarding.roster import Roster
+from tq.broker.forwarding.routing import Routing
 from tq.broker.handlers.replies import attempt, replying
 from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.leases import SessionLife
@@ -25,9 +25,11 @@ from tq.broker.statistics.status import Status
 from tq.errors import InvalidRequest, Unsupported
 from tq.machine.attempts.session import held_by
 from tq.protocol import messages as m
-from tq.protocol.peer import NODES
+from tq.protocol.peer import NODES, REMOVED, RESTORED
 from tq.words import FEATURES
 
+RESTORED_INDEX_MIN: Final = 10**15
+"""A restored log starts at the Unix time in microseconds (``offline/restoring.py``). No other log gets this far."""
 WORKERS_PIECE: Final = 50
 PIECE_BYTES: Final = 64 * limits.KIB
 WORKERS_BYTES: Final = limits.FRAME_BYTES_MAX // 2
@@ -49,13 +51,16 @@ class OperatorRequests:
     _status: Status
     _authentication: Authentication
     _auditing: Auditing
-    _roster: Roster
+    _routing: Routing
 
     def hello(self, asker: Asker, message: m.Hello) -> None:
         def welcome() -> None:
-            asker.welcome(self._status.hello(message.rid))
-            if NODES in message.features:
-                self._roster.tell(asker)
+            reply = self._status.hello(message.rid)
+            removed = [REMOVED] if self._routing.is_removed else []
+            restored = [RESTORED] if self._replica.applied_index >= RESTORED_INDEX_MIN else []
+            asker.welcome(attrs.evolve(reply, features=[*reply.features, *removed, *restored]))
+            if NODES in message.features and not removed:
+                self._routing.roster.tell(asker)
 
         self._authentication.greet(asker, message.rid, message.auth, welcome)
 

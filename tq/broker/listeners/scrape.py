@@ -26,6 +26,8 @@ def scrape(
     look = yield from statistics.summary.look()
     cluster = status.latest()
     problems = yield from _problems(cluster, leadership, look, seen)
+    if problems.get("removed"):  # the queue and task counts of a removed node never change again
+        return (yield from render(None, [], [], dict.fromkeys(CODES, 0) | {"removed": 1}, None))
     may_fail = None if cluster is None else cluster["may_lose"]
     events, queues = statistics.counters.pages(), look.pages()
     if seen.are_all:
