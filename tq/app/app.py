@@ -42,7 +42,7 @@ from tq.client.ids import TaskId, to_bytes
 from tq.client.kept import SUBMITS, awaiting, outbox_here
 from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted, TaskInfo
-from tq.dial.access import Key
+from tq.dial.access import Key, Pins
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.worker.handlers import Executor, Handlers, adding
 
@@ -114,7 +114,9 @@ class App(Shared):
             ) from None
         self.access: dict[str, Any] = {"api_key": api_key, "tls": tls, "ca_file": ca_file, "insecure": insecure}
         """A worker adds what it was told itself."""
-        self._client_options: dict[str, Any] = {"timeout": timeout, "reach": reach}
+        self.pins: Pins = {}
+        """Keeps all clients of this app, and its worker, with one cluster."""
+        self._client_options: dict[str, Any] = {"timeout": timeout, "reach": reach, "pins": self.pins}
         if middleware:
             self._client_options["middleware"] = tuple(middleware)
         self._tasks: dict[str, Task[..., Any] | AsyncTask[..., Any]] = {}

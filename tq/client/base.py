@@ -24,7 +24,7 @@ from tq.client.models import CancelRequest, TaskEvent
 from tq.client.session import SessionVerbs
 from tq.client.values import cleaned, for_people, pairs, text, texts, to_ms, whole
 from tq.client.verbs import Verbs
-from tq.dial.access import Access, Key
+from tq.dial.access import Access, Key, Pins
 from tq.errors import Backpressure, TqError
 from tq.protocol.addresses import Addresses
 from tq.protocol.event_filter import Only
@@ -81,13 +81,14 @@ class ClientBase(Bound):
         middleware: Iterable[ClientMiddleware] = (),
         clock: Clock | None = None,
         random: Random | None = None,
+        pins: Pins | None = None,
     ) -> None:
         given = brokers_default() if brokers is None else brokers
         self._clock = clock or SteadyClock()
         self._random = random or RealRandom()
         self._access = Access(
             given if isinstance(given, str) else texts("brokers", given),
-            api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure,
+            api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure, pins=pins,
         )  # fmt: skip
         self._name = for_people("name", name or f"tq-python/{os.getpid()}")[:NAME_CHARS_MAX]
         self._reach_ms = None if reach is None else to_ms("reach", reach)
@@ -112,7 +113,7 @@ class ClientBase(Bound):
 
     def _new_core(self) -> ClientCore:
         return ClientCore(
-            Addresses(self._access.addresses, self._access.told), self._clock, self._random, self._name, self._reach_ms
+            Addresses(self._access.addresses, self._access.pin), self._clock, self._random, self._name, self._reach_ms
         )
 
     def _begin(self) -> None:

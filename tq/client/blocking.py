@@ -83,6 +83,8 @@ class Client(ClientBase, Runs[Verbs]):
         reach: seconds after which calls fail when no broker can be reached at all; None: at their time-out.
         name: how this client names itself to the broker.
         middleware: see ``tq.ClientMiddleware``; the first one is outermost.
+        pins: an initially empty dictionary. Clients that share it and have the same ``brokers`` stay with the cluster
+            that the first of them reached. By default, each client stays with the cluster that it reached first.
     """
 
     def _begin(self) -> None:

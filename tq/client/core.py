@@ -28,7 +28,8 @@ Rules
 - GOAWAY: no new request enters that connection; what is in flight has DRAIN_MS to be answered.
 - A peer that is silent while it owes an answer is asked (PING), then taken for dead; sooner if there is another one.
 - ``last_index`` is the highest index any reply named; reads ask for it, so a client never goes back in time. It
-  belongs to one cluster: another cluster id in HELLO begins again at 0.
+  belongs to one cluster, and starts again at 0 in a replacement.
+- A broker of another cluster counts as unreachable, unless its cluster replaces ours (``protocol/cluster_pin.py``).
 - A connection is made when a call or a subscription needs one, and kept.
 
 Rejected: a second connection while the first drains (two sockets for every shell, to save less than DRAIN_MS
@@ -60,6 +61,7 @@ from tq.errors import (
 )
 from tq.protocol import messages as m
 from tq.protocol.addresses import BACKOFF_MS_MAX, BACKOFF_MS_MIN, STRANGE_MS, Address, Addresses, backoff_ms, show
+from tq.protocol.cluster_pin import NO_CLUSTER, WrongBroker
 from tq.protocol.event_filter import Only
 from tq.protocol.peer import CONNECT_MS, HELLO_MS, NODES, QUIET_MS, Life, Lost, Silence, heard, hello, rid_of
 from tq.world import Clock, Random
@@ -185,6 +187,7 @@ class ClientCore:
         self._has_answered = False  # the present one, a request
         self._barren = 0  # connections in a row that were lost without an answer
         self._failure = "no connection has been tried yet"
+        self._wrong_broker: str | None = None  # why a broker was last rejected, since a connection was last ready
         self._is_answered = False  # somebody is there, and that is what he said
         self._subscriptions: dict[int, Subscription] = {}  # by the rid that holds on this connection
         self._late_ms = 0  # when to look again for calls that nobody gave up
@@ -360,6 +363,8 @@ class ClientCore:
                 self.state = State.CONNECTING
                 self._address = self._addresses.take()
                 return Connect(self._address, self._patience_ms(CONNECT_MS))
+            case State.IDLE:
+                self._addresses.pause()
             case State.BACKOFF:
                 self._end_unreachable(now_ms)
                 if now_ms >= self._until_ms or not self.is_wanted:
@@ -487,18 +492,34 @@ class ClientCore:
                 self._fill()
 
     def _greeted(self, hello: m.HelloReply) -> None:
-        self._addresses.told.check(hello)
-        if self.cluster_id is not None and hello.cluster_id != self.cluster_id:
-            self.seen = [0]
-            for call in self._queue:
-                call.frame = None  # it may ask for an index of the other one
-        self.cluster_id = hello.cluster_id
+        assert self._address is not None
+        try:
+            self._addresses.admit(hello, self._address, self._clock.monotonic_ms())
+        except WrongBroker as wrong:
+            self._wrong_broker = f"{self.address}: {wrong}"
+            self._fail(self._wrong_broker, is_answer=True)
+            return
+        if self.cluster_id in (None, NO_CLUSTER):
+            self.cluster_id = hello.cluster_id
+        elif hello.cluster_id not in (self.cluster_id, NO_CLUSTER):
+            self.cluster_id = hello.cluster_id
+            self._forget_log_positions()
+        self._wrong_broker = None
         self.hello = hello
         self.state = State.READY
         self._failures = 0
         self._refusal = None
         self._has_answered = False
         self._fill()
+
+    def _forget_log_positions(self) -> None:
+        """Start reads and event streams at the beginning of a replacement cluster's log."""
+        self.seen = [0]
+        for call in [*self._queue, *(call for _when, call in self._later)]:
+            call.frame = None  # the encoded request can contain an index of the old cluster
+            if call.subscription is not None and call.subscription.position is not None:
+                call.subscription.position = (0, 0)
+                call.subscription.complete = False
 
     def _error(self, rid: int | None, error: TqError) -> None:
         if rid is None:
@@ -632,7 +653,7 @@ class ClientCore:
         times = [when for when, _call in self._later]
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
             times.append(self._until_ms)
-            if self.state is State.BACKOFF and self._reach_ms is not None:
+            if self.state is State.BACKOFF and self._reach_ms is not None and not self._addresses.has_replacement:
                 times += [call.started_ms + self._reach_ms for call in self._queue if call.deadline_ms is not None]
         elif self.state is State.READY:
             times.append(self.silence.until_ms(owes=bool(self._flying)))
@@ -659,7 +680,7 @@ class ClientCore:
             for call in waiting:
                 self._finish(call, error=self._refusal)
             self._refusal = None
-        if round_ >= 1:
+        if round_ >= 1 and not self._addresses.must_search_on:
             self.state = State.BACKOFF
             self._until_ms = now_ms + backoff_ms(round_, self._random.below(BACKOFF_MS_MAX))
             self._end_unreachable(now_ms)
@@ -667,7 +688,7 @@ class ClientCore:
             self.state = State.IDLE
 
     def _end_unreachable(self, now_ms: int) -> None:
-        if self._reach_ms is None:
+        if self._reach_ms is None or self._addresses.has_replacement:
             return
         late = [
             call for call in self._queue if call.deadline_ms is not None and now_ms - call.started_ms >= self._reach_ms
@@ -741,7 +762,9 @@ class ClientCore:
             why = f"no answer from {self.address} within {waited_ms} ms"
         else:
             why = f"cannot reach {self._addresses} within {waited_ms} ms ({self._failure})"
-            if self._is_answered:
+            if self._wrong_broker not in (None, self._failure):
+                why += f"; {self._wrong_broker}"
+            if self._is_answered or self._wrong_broker is not None:
                 detail["is_answered"] = True
             elif not self._failure.endswith("?"):
                 why += "; is a broker running there?"

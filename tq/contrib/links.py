@@ -18,6 +18,8 @@ HASTY: Final = {"timeout": 10.0, "reach": 0}
 """Of a client for a web request, which must not wait long: where no broker can be reached, that is an error at once."""
 
 _CLIENTS: Final[dict[tuple[Any, ...], Client]] = {}
+PINS: Final[dict[Any, Any]] = {}
+"""Shared by all Celery connections of the process, so that a new connection cannot reach another cluster."""
 
 
 def client_of(url: str, options: Mapping[str, Any], ssl: object = None, *, is_hasty: bool = False) -> Client:
@@ -34,14 +36,14 @@ def client_of(url: str, options: Mapping[str, Any], ssl: object = None, *, is_ha
     client = _CLIENTS.get(known)
     if client is None:
         green.enter()
-        client = _CLIENTS.setdefault(known, Client(brokers or None, name="celery", **given))
+        client = _CLIENTS.setdefault(known, Client(brokers or None, name="celery", pins=PINS, **given))
     return client
 
 
 def new_client(url: str, options: Mapping[str, Any], ssl: object = None) -> Client:
     """One that nobody else has."""
     brokers, given = _arguments(url, options, ssl)
-    return Client(brokers or None, name="celery", **given)
+    return Client(brokers or None, name="celery", pins=PINS, **given)
 
 
 def _arguments(url: str, options: Mapping[str, Any], ssl: object) -> tuple[str, dict[str, Any]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import logging
 import os
 import socket
 import warnings
@@ -14,19 +15,24 @@ from tq import saved
 from tq.auth import api_keys, logins, passwords
 from tq.errors import ConfigError, InvalidRequest
 from tq.leaks import key_in
-from tq.protocol.addresses import Address, Told, is_secure, parse, show, users
+from tq.protocol.addresses import Address, is_secure, parse, show, users
+from tq.protocol.cluster_pin import ClusterPin
 
 if TYPE_CHECKING:
     from tq.dial.tls import Tls
 
 Key = str | os.PathLike[str]
 """An API key, or the file that holds it, which is read again for each connection."""
+Pins = dict[frozenset[Address], ClusterPin]
+"""The pinned cluster for each broker list. Clients that share this dictionary stay with the same cluster."""
 
 
 class Access:
     """
     Attributes:
-        addresses: that were given. told: what the cluster has said of its nodes. tls: None in plain text.
+        addresses: the addresses that were given.
+        pin: the cluster that these addresses led to first.
+        tls: None for plain text.
     """
 
     def __init__(
@@ -37,10 +43,12 @@ class Access:
         tls: bool | None = None,
         ca_file: str | os.PathLike[str] | None = None,
         insecure: bool = False,
+        pins: Pins | None = None,
     ) -> None:
         """See ``ClientBase``. Raises InvalidRequest, ConfigError."""
         self.addresses = parse(brokers)
-        self.told = Told()
+        pin = ClusterPin(_log_replacement)
+        self.pin = pin if pins is None else pins.setdefault(frozenset(self.addresses), pin)
         self.tls: Tls | None = None
         self._insecure = insecure
         self._key = api_key if api_key is not None else _key_of_addresses(brokers) or _key_of_environment()
@@ -92,6 +100,16 @@ class Access:
                 f"{show(address)} is another machine, and the API key would be sent there in plain text: write "
                 f"tqs://{show(address)}, or set insecure=True (--insecure) if nobody else can listen on the network"
             )
+
+
+def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
+    logging.getLogger("tq.client").warning(
+        "Switched to cluster %s at %s, because no node of cluster %s can be reached. This is expected after "
+        "`tq restore` or a restart of `tq dev`. Otherwise, check the broker addresses and restart this program.",
+        new.hex(),
+        show(address),
+        old.hex(),
+    )
 
 
 def _is_exposed(file: os.PathLike[str]) -> bool:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-import attrs
-
 from tq import limits
 from tq.errors import InvalidRequest
+from tq.protocol.cluster_pin import NO_CLUSTER, ClusterPin, Search
 from tq.protocol.messages import HelloReply, Nodes
-from tq.protocol.peer import ALONE, Lost
+from tq.protocol.peer import REMOVED
 
 Address = tuple[str, int]
 """Host and port; of a socket in the file system ``unix:PATH`` and 0."""
@@ -83,22 +82,6 @@ def show(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-@attrs.define
-class Told:
-    """By the cluster, last. addresses: of its nodes. several: its id, once more than one of them have voted."""
-
-    addresses: list[Address] = attrs.field(factory=list)
-    several: bytes | None = None
-
-    def check(self, hello: HelloReply) -> None:
-        """Raises Lost: what it accepts would be lost, as no cluster goes back to one voter."""
-        if hello.cluster_id == self.several and ALONE in hello.features:
-            raise Lost(
-                f"{hello.node} runs alone, on an older copy of its data directory from before its cluster got more "
-                "nodes: stop it. If the copy is to take the place of the cluster, restart this program"
-            )
-
-
 class Addresses:
     """Round robin over the given addresses; a hint is tried once, first, even if nobody gave it. When all were tried in
     vain, those follow at which the cluster has its nodes now: all that were given may be gone for good.
@@ -107,10 +90,10 @@ class Addresses:
     and if it does not, it is left alone for a while.
     """
 
-    def __init__(self, known: list[Address], told: Told | None = None) -> None:
-        """told: may be shared."""
+    def __init__(self, known: list[Address], pin: ClusterPin | None = None) -> None:
         self._known = known
-        self.told = told or Told()
+        self.pin = pin or ClusterPin()
+        self._search: Search | None = None
         self._tried = 0  # of the given ones, since one was good
         self._rest: list[Address] = []  # of those that were told, in this round
         self._next = 0
@@ -126,10 +109,16 @@ class Addresses:
     @property
     def has_others(self) -> bool:
         """Than one."""
-        return len(self._known) > 1 or bool(self.told.addresses)
+        return len(self._known) > 1 or bool(self._members)
 
     def take(self) -> Address:
-        """The address to try now."""
+        """Return the address to try now."""
+        address = self._take()
+        if self._search is not None:
+            self._search.attempt(address)
+        return address
+
+    def _take(self) -> Address:
         if self._hint is None and self._rest:
             return self._rest.pop(0)
         address, self._hint = self._hint or self._known[self._next], None
@@ -138,23 +127,67 @@ class Addresses:
             self._tried += 1
             if self._tried >= len(self._known):
                 self._tried = 0
-                self._rest = [one for one in self.told.addresses if one not in self._known]
+                self._rest = [one for one in self._members if one not in self._known]
         return address
 
+    def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
+        """Validate the broker that answered at ``address``, and switch to its cluster if that replaces the pinned one.
+
+        Raises:
+            WrongBroker: the caller must close the connection and try the next address.
+        """
+        if REMOVED in hello.features and self.pin.cluster_id in (None, hello.cluster_id):
+            self.prefer(hello.leader, now_ms)
+        if self.pin.could_be_replaced_by(hello, address):
+            search = self._search = self._search or Search(now_ms)
+            search.tried.add(address)
+            search.candidates.add(address)
+            if not self.must_search_on and search.has_waited(self.pin, now_ms):
+                self.pin.replace(hello.cluster_id, address)
+        self.pin.check(hello, address)
+        if hello.cluster_id != NO_CLUSTER:
+            self._search = None
+
+    @property
+    def has_replacement(self) -> bool:
+        """Whether a cluster answers that will be accepted if the pinned one stays unreachable."""
+        return self._search is not None and bool(self._search.candidates)
+
+    @property
+    def must_search_on(self) -> bool:
+        """Whether a replacement answers, but some addresses have not been tried for the pinned cluster yet."""
+        search = self._search
+        if search is None or not search.candidates:
+            return False
+        return not search.tried.issuperset([*self._known, *self._members])
+
+    def pause(self) -> None:
+        """Discard the failed attempts, because the pinned cluster can return while nobody tries to connect."""
+        if self._search is not None:
+            self._search = Search(self._search.since_ms)
+
     def learn(self, nodes: Nodes, cluster_id: bytes) -> None:
-        """A broker that is good told where the nodes are. Who was given addresses of this machine alone keeps to it:
-        there may be no TLS on the way, or a tunnel."""
+        """Store the member addresses that a broker of cluster ``cluster_id`` reported."""
         self._tried, self._rest = 0, []
-        if nodes.several:
-            self.told.several = cluster_id
+        if self.pin.cluster_id not in (None, cluster_id):
+            return  # another connection that shares the pin has switched to a replacement
+        self.pin.has_several_voters |= nodes.several
         try:
-            told = [parse_one(text) for text in nodes.addresses]
+            members = [parse_one(text) for text in nodes.addresses]
         except InvalidRequest:
-            return  # the broker's slip
-        if all(map(_is_here, self._known)):
-            told = [address for address in told if _is_here(address)]
-        if not self._known[0][0].startswith(UNIX):
-            self.told.addresses = told
+            return  # the previous list is more useful than an invalid one
+        self.pin.set_members(members)
+
+    @property
+    def _members(self) -> list[Address]:
+        """The member addresses that may be tried.
+
+        A program that was given only local addresses stays on this machine: it may use a tunnel, or lack TLS.
+        """
+        if self._known[0][0].startswith(UNIX):
+            return []
+        is_local = all(map(_is_here, self._known))
+        return [address for address in self.pin.members if not is_local or _is_here(address)]
 
     def is_strange(self, address: Address) -> bool:
         """Only a broker named it."""

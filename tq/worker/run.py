@@ -172,7 +172,7 @@ def access_of(options: Options, loaded: Loaded) -> Access:
         app.brokers = options.brokers
     of_app: dict[str, Any] = getattr(app, "access", {})
     of_app.update(options.access)
-    return Access(app.brokers, **of_app)
+    return Access(app.brokers, **of_app, pins=getattr(app, "pins", None))
 
 
 def _freeze_garbage() -> None:

@@ -16,7 +16,7 @@ import trio
 
 from tq.dial.access import Access
 from tq.errors import TqError
-from tq.protocol.addresses import STRANGE_MS, Addresses, backoff_ms
+from tq.protocol.addresses import STRANGE_MS, Addresses, backoff_ms, parse_one
 from tq.protocol.messages import Nodes, RememberReply
 from tq.protocol.outcomes import Said
 from tq.protocol.peer import CONNECT_MS, Lost
@@ -48,7 +48,7 @@ class Shell:
         self.on_session: Callable[[], None] = lambda: None  # called when one was opened
         self._core = core
         self._access = access
-        self._addresses = Addresses(access.addresses, access.told)
+        self._addresses = Addresses(access.addresses, access.pin)
         self._refusals = 0  # in a row
         self._client = client
         self._clock = clock
@@ -209,7 +209,8 @@ class Shell:
             if failures == 1 or failures % FAILURES_TOLD == 0:
                 brokers = str(self._addresses)
                 self._log.warning("not connected", reason=reason, brokers=brokers, failures=failures)
-            self._addresses.prefer(core.leader, self._clock.monotonic_ms())
+            hint, core.leader = core.leader, None  # a hint that was kept would hide every other address
+            self._addresses.prefer(hint, self._clock.monotonic_ms())
             await trio.sleep(backoff_ms(failures, self._random.below(1 << 16)) / 1000)
 
     async def _serve_one(self) -> str:
@@ -232,11 +233,12 @@ class Shell:
             connection.close()
 
     async def _talk_with(self, connection: Connection) -> str:
-        core = self._core
+        core, address = self._core, parse_one(connection.address)
         try:
             hello = await connection.greet(self._client)
-            self._addresses.told.check(hello)
+            self._addresses.admit(hello, address, self._clock.monotonic_ms())
         except Lost as lost:
+            self._addresses.failed(address, self._clock.monotonic_ms())
             return str(lost)
         except TqError as error:
             return self._refused(error)

@@ -37,6 +37,7 @@ class FakeBroker:
     ) -> None:
         self.refusal = refusal
         self.features: list[str] = []  # in the answer to HELLO
+        self.cluster_id = b"C" * 16
         self.auths: list[Any] = []
         self._tls = tls
         self._host = host
@@ -128,7 +129,9 @@ class FakeBroker:
                 if self.refusal is not None:
                     said = m.ErrorReply(event.rid, to_wire(self.refusal))
                 else:
-                    said = m.HelloReply(event.rid, 1, self.features, {}, 1_000, b"C" * 16, "n1", None, "tq/fake", 0)
+                    said = m.HelloReply(
+                        event.rid, 1, self.features, {}, 1_000, self.cluster_id, "n1", None, "tq/fake", 0
+                    )
             elif isinstance(event, m.GiveUp):
                 self.given_up.append(event)
                 said = m.GiveUpReply(event.rid)

@@ -135,6 +135,18 @@ def test_a_follower_names_the_leader_which_is_then_asked(start: Start) -> None:
             assert leader.requests
 
 
+def test_heartbeats_never_go_to_another_cluster(start: Start) -> None:
+    """That cluster would report the session as lost, and the worker would abandon its running tasks."""
+    with FakeBroker(fine) as ours, FakeBroker(fine) as other:
+        other.cluster_id = b"X" * 16
+        rig = start(f"{ours.address},{other.address}")
+        rig.next_said()
+        ours.drop()
+        rig.heartbeats.poke()
+        rig.next_said()
+        assert (other.connections, other.requests) == (1, [])
+
+
 def test_a_connection_that_is_lost_is_replaced_and_the_beat_sent_again(start: Start) -> None:
     answers = [CLOSE, BrokerUnavailable("starting"), CLOSE, None]
 

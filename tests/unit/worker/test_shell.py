@@ -291,6 +291,21 @@ async def test_the_leader_is_tried_first(nursery: trio.Nursery) -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_a_leader_hint_that_leads_to_another_cluster_is_dropped(nursery: trio.Nursery) -> None:
+    with FakeBroker(lambda request: CLOSE) as ours, FakeBroker(lambda request: None) as other:
+        other.cluster_id = b"X" * 16
+        core = Core(leader=other.address)
+        shell = a_shell(core, f"{ours.address},{other.address}")
+        nursery.start_soon(shell.run)
+        nursery.start_soon(shell.connect)
+        await until(core, lambda: core.connections == 1)
+        core.out = [m.Ping(1)]
+        shell.poke()
+        await until(core, lambda: core.connections == 2)
+        assert (ours.connections, other.connections) == (2, 1)
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_broker_that_is_away_is_tried_with_growing_waits(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:

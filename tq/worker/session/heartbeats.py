@@ -82,7 +82,7 @@ class Heartbeats(threading.Thread):
     ) -> None:
         super().__init__(name="tq-heartbeats", daemon=True)
         self._access = access
-        self._addresses = Addresses(access.addresses, access.told)
+        self._addresses = Addresses(access.addresses, access.pin)
         self._client = client
         self._clock = clock
         self._random = random
@@ -144,6 +144,8 @@ class Heartbeats(threading.Thread):
         return beat.heartbeat_ms
 
     def _send(self, beat: Beat) -> None:
+        if self._wire is not None and self._wire.cluster_id != self._access.pin.cluster_id:
+            self._hang_up()  # the old cluster would report the session of its replacement as lost
         wire = self._wire
         answer_s = answer_seconds(beat, len(self._addresses))
         if wire is None:
@@ -219,10 +221,12 @@ class Wire:
         except TqError as error:
             raise Lost(error.message) from error
         try:
-            access.told.check(greeted(self.ask(answer_s, hello(client, auth))))
+            reply = greeted(self.ask(answer_s, hello(client, auth)))
+            access.pin.check(reply, address)  # only the worker's main connection can switch clusters
         except (Lost, TqError) as error:
             self.close()
             raise Lost(str(error)) from error
+        self.cluster_id = reply.cluster_id
 
     def ask(self, answer_s: float, request: m.Message) -> m.Message:
         """The reply, which may be an ErrorReply of this request."""

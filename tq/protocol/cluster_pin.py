@@ -1,0 +1,120 @@
+"""Keeps a running client or worker with the cluster that it reached first. No I/O.
+
+An address can start to lead to another cluster, for example when the machine of a removed node is reused. Tasks sent
+there would be lost to their workers. But a restore from a backup and a restart of ``tq dev`` also create a new cluster
+ID, and running programs must follow those. A program therefore accepts another cluster as the replacement of its own
+only if all of these conditions hold:
+
+1. The other cluster was restored from a backup, or it answers at an address that the pinned cluster still occupied.
+2. Since the other cluster first answered, every known address was tried, and none led to the pinned cluster.
+3. If the pinned cluster had several nodes, ``REPLACEMENT_WAIT_MS`` has passed since then. A load balancer hides several
+   nodes behind one address, so a single attempt proves little.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from tq import limits
+from tq.protocol.messages import HelloReply
+from tq.protocol.peer import ALONE, REMOVED, RESTORED, Lost
+
+if TYPE_CHECKING:
+    from tq.protocol.addresses import Address
+
+NO_CLUSTER: Final = bytes(limits.ID_BYTES)
+"""The cluster ID of a node that has not joined a cluster yet. Such a node accepts no work."""
+REPLACEMENT_WAIT_MS: Final = 3_000
+
+
+class WrongBroker(Lost):
+    """A broker answered HELLO, but this program must not use it."""
+
+
+@attrs.define(eq=False)
+class ClusterPin:
+    """What a program knows about its cluster. Connections on different threads can share one pin.
+
+    Attributes:
+        on_replaced: called with the old cluster ID, the new one and the address at which the new cluster answered.
+        cluster_id: None until a member of a cluster has answered.
+        members: the client addresses of the members, as the cluster last reported them.
+        entry_points: the addresses at which the cluster has answered, which include aliases and load balancers.
+        has_several_voters: a cluster never returns to a single voter, so this stays true.
+    """
+
+    on_replaced: Callable[[bytes, bytes, Address], None] | None = None
+    cluster_id: bytes | None = None
+    members: tuple[Address, ...] = ()
+    entry_points: frozenset[Address] = frozenset()
+    has_several_voters: bool = False
+
+    def check(self, hello: HelloReply, address: Address) -> None:
+        """Validate the broker at ``address``, and pin its cluster if it is the first. Raises WrongBroker."""
+        if REMOVED in hello.features:
+            self.entry_points -= {address}
+            raise WrongBroker(
+                f"{hello.node} was removed from the cluster and serves no requests. Use the address of a current member"
+            )
+        if hello.cluster_id == NO_CLUSTER:
+            return
+        if self.cluster_id is None:
+            self.cluster_id = hello.cluster_id
+        if hello.cluster_id != self.cluster_id:
+            raise WrongBroker(
+                f"{hello.node} belongs to cluster {hello.cluster_id.hex()}, but this program uses cluster "
+                f"{self.cluster_id.hex()}. Remove the address from the broker list, or restart the program to change "
+                "clusters"
+            )
+        if self.has_several_voters and ALONE in hello.features:
+            raise WrongBroker(
+                f"{hello.node} runs alone, on an older copy of its data directory from before its cluster got more "
+                "nodes: stop it. If the copy is to take the place of the cluster, restart this program"
+            )
+        self.entry_points |= {address}
+
+    def set_members(self, members: Iterable[Address]) -> None:
+        """Store the current members. The address of a former member no longer belongs to the cluster."""
+        current = tuple(members)
+        self.entry_points -= set(self.members) - set(current)
+        self.members = current
+
+    def could_be_replaced_by(self, hello: HelloReply, address: Address) -> bool:
+        """Return whether the broker belongs to another cluster that meets condition 1."""
+        if self.cluster_id is None or hello.cluster_id in (self.cluster_id, NO_CLUSTER) or REMOVED in hello.features:
+            return False
+        return RESTORED in hello.features or address in self.members or address in self.entry_points
+
+    def replace(self, cluster_id: bytes, address: Address) -> None:
+        """Pin another cluster, and report the change."""
+        old = self.cluster_id
+        self.members, self.entry_points, self.has_several_voters = (), frozenset(), False
+        self.cluster_id = cluster_id
+        if self.on_replaced is not None and old is not None and old != cluster_id:
+            self.on_replaced(old, cluster_id, address)
+
+
+@attrs.define
+class Search:
+    """The evidence for conditions 2 and 3 that one connection has collected since it last reached its cluster.
+
+    Attributes:
+        since_ms: when a possible replacement first answered, in monotonic time.
+        tried: the addresses that were tried since then.
+        candidates: the addresses at which the latest attempt found a possible replacement.
+    """
+
+    since_ms: int
+    tried: set[Address] = attrs.field(factory=set)
+    candidates: set[Address] = attrs.field(factory=set)
+
+    def attempt(self, address: Address) -> None:
+        self.tried.add(address)
+        self.candidates.discard(address)
+
+    def has_waited(self, pin: ClusterPin, now_ms: int) -> bool:
+        had_several_nodes = pin.has_several_voters or len(pin.members) > 1
+        return not had_several_nodes or now_ms - self.since_ms >= REPLACEMENT_WAIT_MS
