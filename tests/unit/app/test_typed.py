@@ -112,7 +112,9 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("hint", "value", "place", "why"), REFUSED, ids=lambda part: str(part)[:50])
+@pytest.mark.parametrize(
+    ("hint", "value", "place", "why"), REFUSED, ids=[f"{hint!s:.50}-{why:.50}" for hint, _, _, why in REFUSED]
+)
 def test_refused_where_it_is_sent(hint: Any, value: Any, place: str, why: str) -> None:
     with pytest.raises(Unfit) as caught:
         travel(hint, value)

@@ -295,7 +295,7 @@ def travel(hint: Any, value: Any) -> Any:
     return submitter.decode_result(*reversed(handler_of(worker)(payload, CONTEXT) or ("", b"")))
 
 
-@pytest.mark.parametrize(("hint", "values"), CARRIED, ids=lambda part: str(part)[:70])
+@pytest.mark.parametrize(("hint", "values"), CARRIED, ids=[str(hint)[:70] for hint, _values in CARRIED])
 def test_carried_exactly(hint: Any, values: list[Any]) -> None:
     for value in values:
         back = travel(hint, value)
