@@ -237,9 +237,8 @@ def format_of(raws: Iterable[bytes], since: Mapping[int, int] = SINCE) -> int:
         return 1
     behind_ids = b"".join([raw[_ID_END:] for raw in with_options])
     marks = [mark for mark in _LATER_MARKS if behind_ids.find(mark) >= 0]  # `in` takes twice as long
-    return max(
-        [_format_of(raw, since) for mark in marks for raw in with_options if raw.find(mark, _ID_END) > 0], default=1
-    )
+    marked = {raw for mark in marks for raw in with_options if raw.find(mark, _ID_END) > 0}
+    return max([_format_of(raw, since) for raw in marked], default=1)
 
 
 def later_options(spec: Spec) -> dict[int, Any]:

@@ -17,6 +17,9 @@ that one is found at once, however many there were.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from tq import limits
 from tq.machine.entry import Entry
 from tq.machine.tasks.task import Task, state_of
 from tq.spec import Spec, parse
@@ -61,6 +64,12 @@ def heir(txn: ReadTxn, id: bytes) -> bytes:
     """The last one that took the place of a task; itself, if none did."""
     run = txn.get(Table.KEYS, keys.replaced(id))
     return id if run is None else _last(txn, run)[0]
+
+
+def heirs(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
+    """Map each of these tasks that was replaced to its latest replacement. This is ``heir`` for many tasks."""
+    runs = txn.get_many(Table.KEYS, list(map(keys.replaced, ids)))
+    return {key[-limits.ID_BYTES :]: _last(txn, run)[0] for key, run in runs.items()}
 
 
 def ended_heir(txn: ReadTxn, id: bytes) -> bytes:

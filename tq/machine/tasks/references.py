@@ -3,7 +3,7 @@ duplicate, and the last one if others have taken its place since (``debounce.py`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Mapping, Sequence
 
 from tq.machine.tasks import debounce
 from tq.spec import Spec
@@ -13,12 +13,13 @@ Blame = tuple[bytes, str]
 """Why something was refused: id of what is to blame, which may be another one that it needs, and what is wrong."""
 
 
-def resolved(spec: Spec, resolve: Callable[[bytes], bytes]) -> Spec:
-    """The task with those that it means."""
-    meant = {parent: resolve(parent) for parent, _on in spec.depends_on}
+def resolved(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
+    """Return the task with each parent that is a key of ``targets`` replaced by its value."""
+    if not targets:
+        return spec
     return spec._replace(
-        depends_on=tuple(sorted({(meant[parent], on) for parent, on in spec.depends_on})),
-        inputs=tuple([(meant[parent], to) for parent, to in spec.inputs]),
+        depends_on=tuple(sorted({(targets.get(parent, parent), on) for parent, on in spec.depends_on})),
+        inputs=tuple([(targets.get(parent, parent), to) for parent, to in spec.inputs]),
     )
 
 
@@ -54,3 +55,9 @@ class References:
     def resolve(self, id: bytes) -> bytes:
         """Whom it means now."""
         return debounce.heir(self._txn, self._found.get(id) or id)
+
+    def targets(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Map those of ``ids`` that now refer to another task to that task. This is ``resolve`` for many IDs."""
+        items = {id: item for id in ids if (item := self._found.get(id)) and item != id}
+        heirs = debounce.heirs(self._txn, [items.get(id, id) for id in ids])
+        return heirs | {id: heirs.get(item, item) for id, item in items.items()}

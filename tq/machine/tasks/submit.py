@@ -324,8 +324,9 @@ def _judge_graph(entry: Entry, overlay: _Overlay, raws: list[bytes], read: list[
             continue
         for place in places[id]:
             spec = read[place]
-            overlay.refused = references.refused([parent for parent, _on in spec.depends_on])
-            judge(place, resolved(spec, references.resolve))
+            parent_ids = [parent for parent, _on in spec.depends_on]
+            overlay.refused = references.refused(parent_ids)
+            judge(place, resolved(spec, references.targets(parent_ids)))
     return items
 
 
@@ -389,8 +390,9 @@ def _wrong_edges(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | None:
         overlay.references.blame(spec.id, overlay.refused)
         id, why = overlay.refused
         return f"it depends on {id.hex()} of the same request, which was refused: {why}"
+    headers = txn.get_many(Table.TASKS, [parent for parent, _on in spec.depends_on])
     for parent, _on in spec.depends_on:
-        if _find_state(txn, overlay, parent) is None:
+        if parent not in headers and _find_state(txn, overlay, parent) is None:
             return f"it depends on task {parent.hex()}, which does not exist: submit that one first, or in the same request"
     for parent, _to in spec.inputs:
         is_new = parent in overlay.made or (overlay.grouping is not None and overlay.grouping.is_new(parent))

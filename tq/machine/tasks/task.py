@@ -135,9 +135,10 @@ WHOLE: Final = struct.Struct(FRONT.format + BACK.format[1:])
 FRONT_BYTES: Final = FRONT.size
 assert PARTS.size == FRONT_BYTES
 HEADER_BYTES: Final = WHOLE.size
-FLAGS_AT: Final = 2  # the upper half of the flags, and two of them there
+FLAGS_AT: Final = 2  # the upper byte of the flags, which holds the bits below
 CHECKPOINT_BIT: Final = HAS_CHECKPOINT >> 8
 CHILDREN_BIT: Final = HAS_CHILDREN >> 8
+IN_GROUP_BIT: Final = IN_GROUP >> 8
 STATE_AT: Final = 1  # where some fields stand, for who looks at many headers
 REASON_AT: Final = struct.calcsize(">BBH")
 QUEUE_AT: Final = struct.calcsize(">BBHBB")

@@ -17,7 +17,7 @@ all children at once (an entry without a bound).
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Sequence
 from typing import Final
 
 from tq import cbor, limits
@@ -76,7 +76,8 @@ _BEHIND_PLACES: Final = 1 << 31  # of any entry
 def begin_waiting(entry: Entry, task: Task, spec: Spec) -> None:
     """A new task with edges; all that they name are there."""
     task.flags |= t.HAS_PARENTS
-    spec = resolved(spec, partial(debounce.heir, entry.txn))  # some may be of this very batch
+    # A task of this very batch may have replaced a parent since the batch was validated.
+    spec = resolved(spec, debounce.heirs(entry.txn, [parent for parent, _on in spec.depends_on]))
     times = TIMES.pack(spec.delay_ms, spec.not_before_ms or 0, spec.expires_in_ms or 0, spec.deadline_ms or 0)
     _put_edges(entry, task.id, times, (), spec.depends_on)
     if spec.inputs:
@@ -164,7 +165,8 @@ def _wait(entry: Entry, task: Task, event: Event, delay_ms: int | None) -> None:
     task.ready_index, task.ready_ordinal = entry.next_place()
     former = edges_of(txn, task.id)
     edges = renewed(txn, former)
-    _put_edges(entry, task.id, raw, former, edges)
+    if event is not Event.SUBMIT or edges != former:  # a submission has just written its edges
+        _put_edges(entry, task.id, raw, former, edges)
     found = outlook(txn, edges)
     if isinstance(found, tuple):
         (parent, on, state), why = found
@@ -174,36 +176,50 @@ def _wait(entry: Entry, task: Task, event: Event, delay_ms: int | None) -> None:
         _release(entry, task, delay_ms)
     else:
         place = keys.PLACE.pack(task.ready_index, task.ready_ordinal)
-        for parent, on in found:
-            txn.put(Table.KEYS, keys.child(parent, ENDED, place, task.id, on), b"")
-            mark(entry, parent)
+        txn.put_many(Table.KEYS, [(keys.child(parent, ENDED, place, task.id, on), b"") for parent, on in found])
+        if entry.state_format < WORKFLOW_RULES:  # otherwise _put_edges has marked every parent
+            mark_all(entry, [parent for parent, _on in found])
         task.grace = len(found)
         save(entry, task)
         emit(entry, EventKind.WAITING, task, len(found))
 
 
 def _take_inputs(entry: Entry, task: Task, taken: Inputs) -> None:
-    for id in dict.fromkeys([id for id, _to in taken]):
-        mark(entry, id)
-        raw = entry.txn.get(Table.TASKS, id)
-        if raw is not None and t.state_of(raw) in ENDS:
-            parent = t.unpack(id, raw)
+    ids = list(dict.fromkeys([id for id, _to in taken]))
+    for id, raw in mark_all(entry, ids).items():
+        if t.state_of(raw) in ENDS:
+            parent = must_load(entry, id)
             if not inputs.is_taken(entry.txn, parent):
                 hold(entry, parent)
     inputs.put(entry.txn, task.id, taken)
 
 
 def mark(entry: Entry, parent: bytes) -> None:
-    """Its end will be told."""
-    raw = entry.txn.get(Table.TASKS, parent)
-    if raw is None:
-        found = group.load(entry, parent)
-        if found is not None:
-            found.has_children = True
-    elif not raw[t.FLAGS_AT] & t.CHILDREN_BIT:
-        task = t.unpack(parent, raw)
-        task.flags |= t.HAS_CHILDREN
-        save(entry, task)
+    """Flag a task or group as a parent, so that its children are notified when it finishes."""
+    mark_all(entry, [parent])
+
+
+def mark_all(entry: Entry, parents: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Flag tasks and groups as parents. Return the previous headers of the tasks among them, by ID.
+
+    One entry can name 10,000 parents, so the flag is set in the packed header wherever nothing else can change.
+    """
+    headers = entry.txn.get_many(Table.TASKS, parents)
+    flagged = []
+    for parent in parents:
+        raw = headers.get(parent)
+        if raw is None:
+            found = group.load(entry, parent)
+            if found is not None:
+                found.has_children = True
+        elif not (flags := raw[t.FLAGS_AT]) & t.CHILDREN_BIT:
+            raw = raw[: t.FLAGS_AT] + bytes((flags | t.CHILDREN_BIT,)) + raw[t.FLAGS_AT + 1 :]
+            if flags & t.IN_GROUP_BIT:
+                save(entry, t.unpack(parent, raw))  # also updates the group's counts
+            else:
+                flagged.append((parent, raw))
+    entry.txn.put_many(Table.TASKS, flagged)
+    return headers
 
 
 def _put_edges(entry: Entry, child: bytes, times: bytes, former: Edges, edges: Edges) -> None:
@@ -211,11 +227,9 @@ def _put_edges(entry: Entry, child: bytes, times: bytes, former: Edges, edges: E
     txn = entry.txn
     txn.put(Table.KEYS, keys.parents(child), times[: TIMES.size] + b"".join([EDGE.pack(*edge) for edge in edges]))
     if entry.state_format >= WORKFLOW_RULES:  # see askers.py
-        for parent, _on in former:
-            txn.delete(Table.KEYS, keys.behind(parent, child))
-        for parent, _on in edges:
-            txn.put(Table.KEYS, keys.behind(parent, child), b"")
-            mark(entry, parent)
+        txn.delete_many(Table.KEYS, [keys.behind(parent, child) for parent, _on in former])
+        txn.put_many(Table.KEYS, [(keys.behind(parent, child), b"") for parent, _on in edges])
+        mark_all(entry, [parent for parent, _on in edges])
 
 
 def _renew(entry: Entry, child: Task, parent: bytes, on: int, heir: bytes) -> bool:

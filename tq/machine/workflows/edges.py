@@ -244,8 +244,10 @@ def fate(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
 def outlook(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tuple[bytes, int, State | None], Reason]:
     """As things stand now: the edges that are undecided, or the first one that cannot be met, and why."""
     left = []
+    headers = txn.get_many(Table.TASKS, [parent for parent, _on in edges])
     for parent, on in edges:
-        state, reason = fate(txn, parent)
+        raw = headers.get(parent)
+        state, reason = fate(txn, parent) if raw is None else (t.state_of(raw), t.reason_of(raw))
         if state is None:
             return (parent, on, None), Reason.UNMET
         if state not in ENDS:
@@ -274,4 +276,5 @@ def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
 
 def renewed(txn: ReadTxn, edges: Edges) -> Edges:
     """To those that took the place of others."""
-    return tuple(sorted({(debounce.heir(txn, parent), on) for parent, on in edges}))
+    heirs = debounce.heirs(txn, [parent for parent, _on in edges])
+    return tuple(sorted({(heirs.get(parent, parent), on) for parent, on in edges})) if heirs else edges

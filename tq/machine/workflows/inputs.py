@@ -83,9 +83,8 @@ def line_of(txn: ReadTxn, task: Task) -> tuple[int, int]:
 
 def put(txn: Txn, id: bytes, inputs: Inputs) -> None:
     txn.put(Table.KEYS, keys.inputs(id), cbor.dumps(inputs))
-    for parent, _to in inputs:
-        txn.put(Table.KEYS, keys.taker(parent, id), b"")
-        txn.delete(Table.KEYS, keys.freed(parent))
+    txn.put_many(Table.KEYS, [(keys.taker(parent, id), b"") for parent, _to in inputs])
+    txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _to in inputs]))
 
 
 def put_followed(txn: Txn, id: bytes, other: bytes, to: str) -> None:
