@@ -116,3 +116,26 @@ def test_who_waits_for_many_is_counted_for_all_of_them(peer, monkeypatch):
     peer.world.advance_ms(1_100)
     assert peer.answer(first).notes == [None] * 10
     assert not peer.has(peer.ask(m.ReadNotes, keys, 0, 1_000))
+
+
+@pytest.mark.parametrize("newer", [None, "last"])
+def test_a_wait_checks_large_notes_in_pieces(peer, monkeypatch, newer):
+    names = [*(f"large-{n}" for n in range(10)), "last"]
+    for name in names:
+        put(peer, name, "x" * key_values.PIECE_BYTES)
+    seen = peer.call(m.ReadNotes, ["last"]).index
+    if newer:
+        put(peer, newer, "new")
+    requests = peer.world.broker.dispatch.key_values
+    answers, read = peer.world.broker.replica.sliced_answers, key_values.key_values.read
+    turns, run_once = [[]], answers.run_once
+    monkeypatch.setattr(key_values.key_values, "read", lambda txn, key: turns[-1].append(key) or read(txn, key))
+    monkeypatch.setattr(answers, "run_once", lambda: turns.append([]) or run_once())
+
+    rid = peer.ask(m.ReadNotes, names, seen, 10_000)
+    peer.world.settle()
+    assert 0 < max(map(len, turns)) < len(names) / 2
+    if newer:
+        assert peer.answer(rid).notes[-1] == b"new"
+    else:
+        assert ([key for turn in turns for key in turn], len(requests), rid in peer.answers) == (names, 1, False)

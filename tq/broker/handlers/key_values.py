@@ -3,6 +3,7 @@ waited for on every node."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -82,9 +83,8 @@ class KeyValueRequests:
     # ---- who waits ---------------------------------------------------------------------------------
 
     def _look(self, asker: Asker, message: m.ReadNotes) -> None:
-        txn = self._replica.txn
-        found = (key_values.read(txn, key) for key in message.keys)
-        if not message.wait_ms or any(note is not None and note[0] > message.after for note in found):
+        unchecked = deque(message.keys)
+        if not message.wait_ms or self._find_newer(unchecked, message.after):
             self._answer(asker, message)
             return
         if self._count >= limits.WAITS_MAX or self._keys + len(message.keys) > KEYS_MAX:
@@ -96,6 +96,26 @@ class KeyValueRequests:
             self._by_key.setdefault(key, {})[reader] = None
         reader.deadline = self._deadlines.after(message.wait_ms, lambda: self._end(reader))
         asker.on_close[message.rid] = lambda: self._forget(reader)
+        if unchecked:
+            self._replica.sliced_answers.work(self._check_remaining(reader, unchecked))
+
+    def _find_newer(self, unchecked: deque[str], after: int) -> bool:
+        """Take keys from ``unchecked`` for one piece of work. Return whether one was written after that index."""
+        cost = 0
+        while unchecked and cost < PIECE_BYTES:
+            index, value = key_values.read(self._replica.txn, unchecked.popleft()) or (0, b"")
+            if index > after:
+                return True
+            cost += len(value) + KEY_COST
+        return False
+
+    def _check_remaining(self, reader: Reader, unchecked: deque[str]) -> Iterator[None]:
+        """Check the other keys in pieces. The reader is already registered, so it misses no write in between."""
+        while unchecked and reader in self._by_key.get(unchecked[0], ()):
+            if self._find_newer(unchecked, reader.message.after):
+                self._end(reader)
+                return
+            yield
 
     def _end(self, reader: Reader) -> None:
         self._forget(reader)

@@ -85,6 +85,12 @@ class Job:
         """What came later is left alone."""
         return self.started_ms if self.by is None else self.as_of_ms
 
+    @property
+    def ended_range(self) -> tuple[bytes, bytes]:
+        """The keys in ENDED that a retry or purge has yet to check in its current state."""
+        state = bytes((self.states_left[0],))
+        return self.last + b"\x00" if self.last else state, state + (self.until_ms + 1).to_bytes(8, "big")
+
     def status(self, operation: bytes, end: str | None = None, ended_ms: int = 0, stopped_by: str = "") -> Status:
         """end: why it is over; None: it is under way."""
         if self.by is None:
@@ -259,9 +265,7 @@ def _work(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
     """Go on for ``room`` ended tasks. Returns why it is over, if it is."""
     while job.states_left and room:
         state = job.states_left[0]
-        start = job.last + b"\x00" if job.last else bytes((state,))
-        stop = bytes((state,)) + (job.until_ms + 1).to_bytes(8, "big")
-        rows = entry.txn.scan(Table.ENDED, start, stop, room)
+        rows = entry.txn.scan(Table.ENDED, *job.ended_range, room)
         for key, _ in rows:
             if entry.has_read_enough:
                 return None

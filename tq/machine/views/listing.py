@@ -45,7 +45,7 @@ from tq.machine.limits import key_limits
 from tq.machine.scanning import between, scan
 from tq.machine.tasks import task as t
 from tq.machine.views.filters import Filter, Matcher
-from tq.machine.views.show import show
+from tq.machine.views.show import show, shown_bytes
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -118,12 +118,14 @@ def list_seen(
 ) -> Generator[None, None, tuple[list[dict[str, Any]], bytes | None]]:
     """The same for who sees these queues alone. Yields after each piece of work: there may be many others."""
     found: list[dict[str, Any]] = []
+    page_bytes = 0
     while True:
         left = limit - len(found)
-        more, cursor, is_hidden = _page(txn(), fields, left, cursor, seen, oldest_first, payload_bytes)
+        more, cursor, is_hidden = _page(txn(), fields, left, cursor, seen, oldest_first, payload_bytes, page_bytes)
         found += more
         if cursor is None or not is_hidden:
             return found, cursor
+        page_bytes += sum(map(shown_bytes, more))
         yield
 
 
@@ -135,8 +137,12 @@ def _page(
     seen: Queues,
     oldest_first: bool,
     payload_bytes: int,
+    read_bytes: int = 0,
 ) -> tuple[list[dict[str, Any]], bytes | None, bool]:
-    """And whether the cursor stands at a task that is hidden from who asks."""
+    """Return tasks, the cursor, and whether the cursor points at a task that is hidden from the caller.
+
+    ``read_bytes`` is the weight of the tasks that are already on the page.
+    """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
     wanted = _with_ends(Filter.of_map(fields))
@@ -145,13 +151,12 @@ def _page(
     if matcher.is_empty:
         return [], None, False
     found: list[dict[str, Any]] = []
-    read_bytes = 0
     each = 2 if walk.is_by_end else 1  # those are read one by one
     for headers, (place, id, raw) in enumerate(_rows(txn, wanted, matcher, walk), 1):
         if matcher.matches(id, raw):
             task = t.unpack(id, raw)
             found.append(show(txn, task, 0, payload_bytes))
-            read_bytes += task.spec_bytes
+            read_bytes += task.spec_bytes + shown_bytes(found[-1])
         cost = headers * each + LOOK_COST * matcher.looks + SHOW_COST * len(found)
         if (
             len(found) >= limit

@@ -5,6 +5,7 @@ Times are log time in ms, durations in ms; null: not (yet) so. ``state`` is the 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from tq import cbor
@@ -25,6 +26,9 @@ from tq.words import ENDS, Reason, State
 PART_PAYLOAD: Final = 1
 PART_RESULT: Final = 2
 PART_HISTORY: Final = 4
+
+EDGE_WEIGHT_BYTES: Final = 512
+"""A dependency is short, but checking that the caller may see it takes about as long as sending this many bytes."""
 
 TASK_FIELDS: Final = (
     "id",
@@ -115,6 +119,17 @@ def show(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[s
         shown["history"] = past(task, history.rows(txn, task))
         shown["history_dropped"] = history.dropped(task)
     return shown
+
+
+def shown_bytes(shown: Mapping[str, Any]) -> int:
+    """Return the weight of a shown task's variable parts, in bytes. Pages and replies are limited by this weight."""
+    errors = [shown.get("error"), *[attempt["error"] for attempt in shown.get("history", ())]]
+    return (
+        len(shown.get("payload") or b"")
+        + len(shown.get("result") or b"")
+        + sum([len(text.encode()) for error in errors if error for text in error])
+        + EDGE_WEIGHT_BYTES * len(shown.get("depends_on", ()))
+    )
 
 
 def error_of(txn: ReadTxn, task: Task) -> list[str] | None:

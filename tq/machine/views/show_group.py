@@ -10,7 +10,7 @@ from tq import limits
 from tq.errors import InvalidRequest, NotFound
 from tq.machine.tasks import debounce
 from tq.machine.tasks import task as t
-from tq.machine.views.show import show
+from tq.machine.views.show import show, shown_bytes
 from tq.machine.workflows import edges, group
 from tq.machine.workflows.group import Group
 from tq.store.keys import PLACE
@@ -63,9 +63,10 @@ def group_members(
     found: list[dict[str, Any]] = []
     size = 0
     for place, member, is_step, _is_again in group.places(txn, id, cursor or b"", limit):
-        shown = _show(txn, debounce.ended_heir(txn, member), parts) or _purged(member, id)
+        shown, spec_bytes = _show(txn, debounce.ended_heir(txn, member), parts)
+        shown = shown or _purged(member, id)
         found.append({**shown, "step": is_step})
-        size += len(shown.get("payload") or b"") + len(shown.get("result") or b"")
+        size += spec_bytes + shown_bytes(shown)
         if len(found) == limit or size >= limits.LIST_READ_BYTES_MAX:
             return found, place
     return found, None
@@ -98,12 +99,14 @@ def explain_group(
     return f"{far}; it is open, and given up in {left_ms // 1000} s unless something is added", facts
 
 
-def _show(txn: ReadTxn, id: bytes, parts: int) -> dict[str, Any] | None:
+def _show(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:
+    """Return a member, or None if it was purged, and the size of the spec that had to be read for it."""
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
-        return show(txn, t.unpack(id, raw), parts)
+        task = t.unpack(id, raw)
+        return show(txn, task, parts), task.spec_bytes
     inner = group.read(txn, id)
-    return None if inner is None else show_group(inner)
+    return None if inner is None else show_group(inner), 0
 
 
 def _purged(id: bytes, home: bytes) -> dict[str, Any]:

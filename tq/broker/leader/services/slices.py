@@ -15,6 +15,7 @@ from tq.machine import key_values
 from tq.machine.apply import Machine
 from tq.machine.commands import FORMAT, Command, DependentsStep, JobStep, NotesExpire
 from tq.machine.views import queries
+from tq.machine.views.job_slices import slice_limit
 from tq.store.txn import ReadTxn
 
 COMMAND_BYTES = 32
@@ -52,7 +53,7 @@ class Slices:
 def bulk_job(txn: ReadTxn) -> JobStep | None:
     """Of a retry, purge or cancel of many tasks; the oldest first: slices of several would only slow each other."""
     unfinished = queries.jobs_unfinished(txn)
-    return JobStep(unfinished[0], limits.JOB_SLICE_TASKS) if unfinished else None
+    return JobStep(unfinished[0], slice_limit(txn, unfinished[0])) if unfinished else None
 
 
 def dependents(txn: ReadTxn) -> DependentsStep | None:
