@@ -1,4 +1,4 @@
-"""Commands that are proposed to people: they can be pasted into a shell, whatever the names in them are."""
+"""Untrusted text on a terminal: escaping for display, and suggested commands that can be pasted into a shell."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 
 UNSEEN: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 """What a terminal obeys, or does not show: it would be lost on the way from there into the shell."""
+COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 OPTION: Final = re.compile(r"--?[\w-]+[ =]$")
 
 
@@ -28,10 +29,24 @@ def quoted(text: str) -> str:
     """As one word of a shell."""
     if not UNSEEN.search(text):
         return shlex.quote(text)
-    escaped = UNSEEN.sub(_escaped, text.replace("\\", "\\\\").replace("'", "\\'"))
+    escaped = UNSEEN.sub(_shell_code, text.replace("\\", "\\\\").replace("'", "\\'"))
     return f"$'{escaped}'"
 
 
-def _escaped(found: re.Match[str]) -> str:
+def escaped(text: str, *, keep_colours: bool = False) -> str:
+    """Replace control characters and invisible characters with their codes. Line feeds and tabs stay."""
+    if keep_colours:
+        return "".join(part if at % 2 else escaped(part) for at, part in enumerate(COLOUR.split(text)))
+    return UNSEEN.sub(lambda found: found[0] if found[0] in "\n\t" else repr(found[0])[1:-1], text)
+
+
+def escaped_json(text: str) -> str:
+    """Escape the same characters in a JSON document. Apart from whitespace, they can only appear inside strings."""
+    return UNSEEN.sub(
+        lambda found: found[0] if found[0] in "\n\t" else f"\\u{ord(found[0]):04x}", text.replace("\r", " ")
+    )
+
+
+def _shell_code(found: re.Match[str]) -> str:
     code = ord(found[0])
     return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}"

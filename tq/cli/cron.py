@@ -25,7 +25,7 @@ from tq.cli.base import (
     world,
 )
 from tq.cli.fields import read, with_fields
-from tq.cli.out import echo, say
+from tq.cli.out import echo, echo_line, one_line, say
 from tq.command_line import command
 from tq.documents import SCHEDULE
 from tq.errors import NotFound
@@ -271,7 +271,7 @@ def run(context: typer.Context, name: Name, common: Common = COMMON) -> None:
 
 def _changed(output: Format, done: Any, said: str) -> None:
     if output is Format.TABLE:
-        echo(said)
+        echo_line(said)
     else:
         show.document(_plain(done), output)
 
@@ -312,17 +312,17 @@ def sync(
                 for spec, error in zip(specs, session.declare_crons(specs), strict=True):
                     if error is not None:
                         fail(f"{spec.name}: {error.message}")
-            echo(f"declared: {', '.join(sorted(names))}")
+            echo_line(f"declared: {', '.join(sorted(names))}")
         if not prune:
             return
         left = [one.name for one in client.crons() if not one.by_hand and not one.workers and one.name not in names]
         if dry_run or not left:
-            echo(f"would remove: {', '.join(left)}" if left else "nothing to remove")
+            echo_line(f"would remove: {', '.join(left)}" if left else "nothing to remove")
             return
-        confirm(context, yes, f"Remove {', '.join(left)}?")
+        confirm(context, yes, one_line(f"Remove {', '.join(left)}?"))
         for name in left:
             try:
                 client.remove_cron(name)
             except NotFound:
                 continue  # somebody else was faster
-        echo(f"removed: {', '.join(left)}")
+        echo_line(f"removed: {', '.join(left)}")

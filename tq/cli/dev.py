@@ -150,7 +150,7 @@ def run(
             return
         prefix = f"{who:<6} |"
         colour = COLOURS.get(who, BROKER_COLOUR)
-        echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {line}", err=True, is_drawn=True)
+        echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {safe(line)}", err=True, is_drawn=True)
 
     helpers = Helpers(configure, lambda brokers: follow(brokers, lambda line: say("tasks", line)))
     raise typer.Exit(main(plan, os.environ, say, helpers))

@@ -9,7 +9,7 @@ import typer
 from tq.cli import filters, show, times
 from tq.cli.base import COMMON, Common, Format, World, connect, reports_errors, world
 from tq.cli.numbers import whole
-from tq.cli.out import echo, safe, say
+from tq.cli.out import echo_fields, one_line, safe, say
 from tq.cli.watch import QUIET_S, steadily
 from tq.words import EVENT_KINDS
 
@@ -97,13 +97,13 @@ def _print(here: World, output: Format, event: Any) -> None:
     extra = "" if row["extra"] is None else show.cell("extra", row["extra"])
     where = f"{event.index}.{event.ordinal}"
     if not here.is_terminal():
-        echo(f"{times.moment(event.time)}\t{where}\t{event.kind}\t{event.id}\t{event.queue}\t{event.type}\t{extra}")
+        echo_fields(times.moment(event.time), where, event.kind, event.id, event.queue, event.type, extra)
         return
     from tq.cli.table import shortened
 
     clock, kind = times.clock(event.time), f"{event.kind:<10}"
     of_task = event.kind not in QUEUE_KINDS
-    subject = event.id if of_task else f"{f'queue {event.queue}':<{ID_CELLS}}"
+    subject = event.id if of_task else f"{one_line(f'queue {event.queue}'):<{ID_CELLS}}"
     name = safe(f"{event.type} @{event.queue}") if of_task else ""
     more = safe(extra_words(event, extra))
     width = here.size()[0]

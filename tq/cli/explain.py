@@ -8,7 +8,7 @@ import typer
 
 from tq.cli import filters, groups, show, times
 from tq.cli.base import COMMON, Common, Format, World, connect, dashed, reports_errors, world
-from tq.cli.out import safe, wrapped
+from tq.cli.out import one_line, safe, wrapped
 from tq.command_line import command
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.near import near_work
@@ -32,19 +32,19 @@ def explain(context: typer.Context, id: filters.Id, common: Common = COMMON) -> 
     if common.output is not Format.TABLE:
         show.document({"why": found.why, "next": nexts, "facts": facts}, common.output)
         return
-    state, colon, rest = safe(dashed(found.why)).replace("\n", " ").partition(":")
+    state, colon, rest = one_line(dashed(found.why).replace("\n", " ")).partition(":")
     colour = show.STATE_COLOURS.get(str(facts.get("state")))
     said = wrapped(state + colon + rest, here.size()[0], 2) if here.is_terminal() else state + colon + rest
     show.put(here, show.painted(here, state, colour, bold=True) + said[len(state) :])
     if facts.get("arguments") or facts.get("celery"):
-        show.tell(here, f"  {safe(_call(facts))}", 2)
+        show.tell(here, f"  {one_line(_call(facts))}", 2)
     for moment, text in timeline(facts):
         at = f"  {_at(here, moment)}  "
         show.tell(here, at + safe(text.replace("\n", " ")), len(at))
     if nexts:
         show.put(here)
     for text in nexts:
-        show.tell(here, f"next: {text}", 6)
+        show.tell(here, f"next: {one_line(text)}", 6)
     if common.verbose:
         show.record(here, common.output, {name: value for name, value in facts.items() if name != "history"})
 

@@ -12,7 +12,7 @@ from tq.auth.permissions import ROLES
 from tq.cli import known, show, times
 from tq.cli.base import COMMON, Common, Format, confirm, connect, fail, is_listing, reports_errors, world
 from tq.cli.fields import read, with_fields
-from tq.cli.out import echo, say
+from tq.cli.out import echo, echo_line, say
 from tq.documents import KEY
 from tq.leaks import id_of
 
@@ -191,7 +191,7 @@ def revoke(
     with connect(context, common) as client:
         ended = client.revoke_key(key)
     if common.output is Format.TABLE:
-        echo(f"{ended.name} ({ended.id}) is revoked")
+        echo_line(f"{ended.name} ({ended.id}) is revoked")
     else:
         show.document(_plain(ended), common.output)
 
@@ -207,7 +207,7 @@ def _made(made: Any, key_file: Path | None, output: Format) -> None:
         say(f"{made.name} ({made.role}): keep this key, it cannot be shown again")
         echo(made.key)
     else:
-        echo(f"{made.name} ({made.role}): the key is in {key_file}")
+        echo_line(f"{made.name} ({made.role}): the key is in {key_file}")
 
 
 def _a_second(rate: str | None) -> int | None:

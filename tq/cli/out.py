@@ -16,12 +16,16 @@ from typing import Any, Final
 
 import typer
 
-from tq.command_line import UNSEEN
+from tq.command_line import escaped, escaped_json
 from tq.leaks import masked
 
 NEAREST: Final = {"…": "...", "█": "#", "▓": "=", "░": "-", "–": "-", "’": "'", "“": '"', "”": '"', "\xa0": " "}
 """For encodings without them: of what tq draws itself, and what word processors make of quotes."""
 REPLACE: Final = "tq.nearest"
+
+safe: Final = escaped
+"""Applied in pipes too, because they often end on a terminal."""
+safe_json: Final = escaped_json
 
 
 def _nearest(error: UnicodeError) -> tuple[str | bytes, int]:
@@ -62,6 +66,16 @@ def echo(text: str = "", *, nl: bool = True, err: bool = False, is_drawn: bool =
     stream.flush()
 
 
+def echo_line(text: str) -> None:
+    """Write exactly one line, whatever the names and messages in it contain."""
+    echo(one_line(text))
+
+
+def echo_fields(*fields: str) -> None:
+    """Write one line of tab-separated fields."""
+    echo("\t".join(map(one_line, fields)))
+
+
 def echo_bytes(data: bytes) -> None:
     """As they are: somebody's result."""
     sys.stdout.flush()
@@ -87,19 +101,8 @@ def say(text: str) -> None:
         echo(text, err=True)
 
 
-def safe(text: str) -> str:
-    """What tasks carry must not move the cursor of a terminal, nor turn its letters round; what goes into a pipe is
-    often shown on one, too. Line ends and tabs stay."""
-    return UNSEEN.sub(lambda found: found[0] if found[0] in "\n\t" else repr(found[0])[1:-1], text)
-
-
-def safe_json(text: str) -> str:
-    """The same of a document, which stays one: there it can only stand within a string."""
-    return UNSEEN.sub(lambda found: found[0] if found[0] == "\n" else f"\\u{ord(found[0]):04x}", text)
-
-
 def one_line(text: str) -> str:
-    """``safe``, for a field that has one line: no text can play another field."""
+    """Escape a value so that it cannot begin another line or another field."""
     return safe(text).replace("\n", "\\n").replace("\t", " ")
 
 

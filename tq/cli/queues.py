@@ -22,7 +22,7 @@ from tq.cli.base import (
 )
 from tq.cli.fields import flag_of, with_fields
 from tq.cli.numbers import whole
-from tq.cli.out import echo, say
+from tq.cli.out import echo_line, say
 from tq.cli.watch import look
 from tq.command_line import command
 from tq.documents import QUEUE
@@ -209,6 +209,6 @@ def _doubted(doubt: str, what: str) -> None:
 
 def _changed(here: World, output: Format, done: Any, said: str) -> None:
     if output is Format.TABLE:
-        echo(said)
+        echo_line(said)
     else:
         show.document(show.plain(done), output)

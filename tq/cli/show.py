@@ -15,7 +15,7 @@ import typer
 
 from tq.cli import times
 from tq.cli.base import Format, World
-from tq.cli.out import echo, has_all, one_line, safe, safe_json, say, wrapped
+from tq.cli.out import echo, echo_fields, has_all, one_line, safe, safe_json, say, wrapped
 
 Row = dict[str, Any]
 
@@ -100,7 +100,7 @@ def record(
     width = max((len(name) for name, _text in fields), default=0)
     for name, text in cut:
         if not on_terminal:
-            echo(f"{name}\t{one_line(text)}")
+            echo_fields(name, text)
             continue
         item = value[name]
         since = f"  ({_when(item, world)})" if name.endswith("_at") and isinstance(item, float) else ""
@@ -144,12 +144,13 @@ def cell(name: str, value: Any) -> str:
 
 
 def put(world: World, text: str = "", *, nl: bool = True) -> None:
-    """A line of the answer, with its colours."""
-    echo(text, nl=nl, is_drawn=world.is_terminal())
+    """Write a line that may contain ``painted`` parts. Callers pass users' text through ``one_line`` first."""
+    echo(safe(text, keep_colours=world.is_terminal()), nl=nl, is_drawn=True)
 
 
 def tell(world: World, text: str, indent: int = 0) -> None:
-    """A sentence of the answer: a terminal breaks it between words."""
+    """Write a sentence, wrapped on a terminal. Its later lines are indented, so that none looks like a new item."""
+    text = text.replace("\t", " ").replace("\n", "\n" + " " * max(2, indent))
     put(world, wrapped(text, world.size()[0], indent) if world.is_terminal() else text)
 
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from tq.cli import show, times
 from tq.cli.base import Format, World
-from tq.cli.out import echo, one_line
+from tq.cli.out import echo_fields
 from tq.errors import NotFound, Unsupported
 
 SHOWN: Final = ("step", "result", "took", "started_at", "tasks", "undo")
@@ -39,8 +39,8 @@ def describe(here: World, steps: list[Any], ended_at: float | None) -> None:
         show.rows(here, Format.TABLE, rows, [name for name in SHOWN if any(row[name] for row in rows)])
         return
     for row in rows:
-        told = [f"{name} {one_line(show.cell(name, row[name]))}" for name in SHOWN[1:] if row[name]]
-        echo("\t".join(["step", row["step"], *told]))
+        told = [f"{name} {show.cell(name, row[name])}" for name in SHOWN[1:] if row[name]]
+        echo_fields("step", row["step"], *told)
 
 
 def _row(step: Any, now: float) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import typer
 
 from tq.cli import filters, groups, show, steps, times
 from tq.cli.base import COMMON, Common, Every, Format, Watch, World, connect, every_seconds, reports_errors, world
-from tq.cli.out import echo, one_line, safe, say
+from tq.cli.out import echo_fields, echo_line, one_line, safe, say
 from tq.cli.watch import QUIET_S, look, steadily
 from tq.errors import BrokerUnavailable, NotFound, NotLeader
 from tq.task_options import NOTES
@@ -131,7 +131,7 @@ def _print(here: World, output: Format, info: Any, remembered: list[Any], verbos
     show.record(here, output, row, _fields(info))
     for attempt in row["history"]:
         parts = [f"{name} {show.cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]]
-        echo("past\t" + "\t".join(parts))
+        echo_fields("past", *parts)
     _errors(info, verbose)
     steps.describe(here, remembered, info.ended_at)
 
@@ -160,12 +160,13 @@ def _of_celery(info: Any) -> dict[str, Any]:
 
 
 def _errors(info: Any, verbose: bool) -> None:
-    """Of each attempt that has one."""
+    """Print each attempt's error for a pipe. No line of it has a tab or can be mistaken for a field."""
     for attempt in info.history:
         if attempt.error:
-            echo(f"  {_error(attempt)}")
+            echo_line(f"  {_error(attempt)}")
             if verbose and len(attempt.error) > 2:
-                echo(attempt.error[2])
+                for line in attempt.error[2].splitlines():
+                    echo_line(f"  | {line}")
 
 
 def _describe(here: World, info: Any, row: dict[str, Any], verbose: bool) -> None:

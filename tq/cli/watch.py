@@ -69,7 +69,7 @@ def _again(
         echo("---")
         show.document(plain(found), output)
     elif world.is_screen():
-        show.put(world, CLEAR_SCREEN, nl=False)
+        echo(CLEAR_SCREEN, nl=False, is_drawn=world.is_terminal())
         show.put(world, f"every {times.span(every)}, at {times.clock(world.now())[:8]} UTC; Ctrl-C ends")
         draw(found, world.size()[1] - LINES_RESERVED)
     else:

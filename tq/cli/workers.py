@@ -20,7 +20,7 @@ from tq.cli.base import (
     reports_errors,
     world,
 )
-from tq.cli.out import echo, say
+from tq.cli.out import echo_line, say
 from tq.cli.watch import look
 
 COLUMNS = (
@@ -81,7 +81,7 @@ def drain(
     with connect(context, common) as client:
         sessions = client.drain_worker(name)
     if common.output is Format.TABLE:
-        echo(f"{name} drains: it ends when the tasks that it runs have ended")
+        echo_line(f"{name} drains: it ends when the tasks that it runs have ended")
     else:
         show.document({"name": name, "sessions": sessions}, common.output)
 
