@@ -66,8 +66,9 @@ ROOMS: dict[str, set[str]] = {
     "config": LEAVES | {"command_line", "saved"},
     "replacing": set(),
     "saved": {"limits"},
-    "logs": {"errors", "leaks"},
-    "user_logging": {"logs"},
+    "log_lines": {"command_line"},
+    "logs": {"command_line", "errors", "leaks", "log_lines"},
+    "user_logging": {"command_line", "leaks", "log_lines", "logs"},
     "protocol": LEAVES | {"cbor"},
     "store": LEAVES | {"world"},
     "machine": BYTES | {"auth", "cursors", "store"},
@@ -75,7 +76,8 @@ ROOMS: dict[str, set[str]] = {
     "raft": LEAVES | {"cbor", "world", "protocol"},
     "client": BYTES | {"steps", "auth", "cursors", "times", "cron", "dial", "loops", "world", "protocol", "verdicts"},
     "worker": BYTES
-    | {"steps", "dial", "loops", "world", "protocol", "verdicts", "logs", "revision", "user_logging", "version"},
+    | {"steps", "dial", "loops", "world", "protocol", "verdicts", "logs", "revision", "user_logging", "version"}
+    | {"command_line", "log_lines"},
     "app": LEAVES | {"client", "dial", "loops", "spec", "steps", "verdicts", "worker", "world"},
     "samples": {"worker", "verdicts"},
     "broker": BYTES
@@ -222,12 +224,13 @@ DOORS: dict[str, set[str]] = {
     "loops": {"sys"},
     "moved": {"importlib", "sys", "warnings"},
     "times": {"datetime"},
-    "dial": {"builtins.open", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
+    "dial": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
     "config": {"pathlib", "os"},
     "replacing": {"builtins.open", "fcntl", "os", "shutil", "stat", "sys", "tempfile"},
     "saved": {"builtins.open", "os"},
     "logs": {"io", "logging", "os", "structlog", "sys", "threading", "warnings"},
-    "user_logging": {"logging", "sys", "threading"},
+    "log_lines": {"logging", "structlog", "sys", "traceback"},
+    "user_logging": {"inspect", "logging", "structlog", "sys", "threading", "traceback", "weakref"},
     "cbor": {"cbor2"},
     "cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},  # zones of the package tzdata, never of the machine
     "auth": {"bcrypt"},
@@ -253,7 +256,7 @@ DOORS: dict[str, set[str]] = {
         "anyio", "asyncio", "datetime", "importlib", "pytest", "queue", "random.Random", "selectors", "threading", "trio",
     },
     "contrib": {
-        "amqp", "argparse", "billiard", "celery", "contextvars", "datetime", "django", "importlib", "kombu", "logging", "opentelemetry", "os", "psycopg", "pydantic", "pydantic_ai", "queue", "select", "sentry_sdk", "signal", "socket", "sqlalchemy", "sqlite3", "starlette", "sys",
+        "amqp", "argparse", "asgiref", "asyncio", "billiard", "celery", "concurrent.futures", "contextvars", "datetime", "django", "importlib", "kombu", "logging", "opentelemetry", "os", "psycopg", "pydantic", "pydantic_ai", "queue", "select", "sentry_sdk", "signal", "socket", "sqlalchemy", "sqlite3", "starlette", "sys",
         "threading", "trio", "urllib.parse", "uuid", "weakref",
     },
     "tq": {"importlib.import_module", "sys"},
@@ -300,12 +303,13 @@ CORE = [
 CORE_DOORS = {"cbor2": ["tq/cbor.py"]}
 """Libraries without a will of their own."""
 
-USERS_CODE = {"worker", "app", "user_logging"}
+USERS_CODE = {"worker", "app", "user_logging", "log_lines"}
 """Rooms where everything may be caught, because it may be raised: by handlers and all else that is users' code."""
 
-BEHIND_THE_WALL = ["tq/raft/adapter.py", "tq/sim/disk.py", "tq/testing/trio_order.py"]
+BEHIND_THE_WALL = ["tq/raft/adapter.py", "tq/sim/disk.py", "tq/testing/trio_order.py", "tq/contrib/django/threads.py"]
 """Where private names of others are used: of PySyncObj, checked at import; of a second disk of the same class; a
-switch of trio that tools for tests use."""
+switch of trio that tools for tests use; asgiref, which has no public way to find the thread that is waiting in
+``async_to_sync``."""
 
 NAMED_TUPLES = {"_replace", "_asdict", "_fields", "_make"}
 

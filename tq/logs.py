@@ -1,13 +1,13 @@
-"""Logs: structlog on standard error, for people (text) or machines (one JSON object a line).
+"""The log of a tq process: structlog on standard error, as text or as one JSON object per line.
 
-An event is a short phrase that never changes; what varies is in named values beside it. Tracebacks never show the
-values of variables: tasks carry people's data.
+An event is a short, constant phrase, and named values carry the details. Tracebacks never show the values of variables,
+because tasks carry personal data. ``log_lines.py`` renders each line.
 
-What others say in this process stands there, too: libraries and users' code by ``logging``, and warnings. Who gives a
-logger handlers of his own keeps them. And a log in JSON has only JSON, so all that is printed becomes lines of it.
+The log also has the records of ``logging`` that no handler takes, and warnings. A JSON log contains only JSON, so
+printed text is converted to log lines too.
 
-Whoever reads the log may go away, and its disk may be full: a broker does not end for that. What could not be written
-is counted, and the count is the next line that can be.
+A process keeps running when its log cannot be written, for example because the reader has exited or the disk is full.
+Lost lines are counted, and the count is the next line that is written.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ from typing import Any, Final, Protocol
 
 import structlog
 
+from tq.command_line import escaped_json
 from tq.errors import ConfigError
 from tq.leaks import masked
+from tq.log_lines import JsonRenderer, Line, TextRenderer, Values, parsed, renamed, values_of, with_fields
 
 LEVELS: Final = {
     "debug": logging.DEBUG,
@@ -37,91 +39,107 @@ LEVELS: Final = {
 }
 FORMATS: Final = ("text", "json")
 TRACE: Final = "Traceback (most recent call last)"
-PRINTED_CHARS_MAX: Final = 65_536  # of a line that has no end
+PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.
 
 Heard = Callable[[Mapping[str, Any]], bool]
-"""Told of each line before it is written: ``level``, ``event``, and what else it has. False: leave it out."""
+"""Called with the values of a line that is about to be written. Returning False drops the line."""
+
+_STAMP: Final = structlog.processors.TimeStamper(fmt="iso", utc=True)
+_JSON: Final = JsonRenderer()
 
 
 def configure(
     level: str,
     format_: str,
-    facts: Callable[[], Mapping[str, Any]] = dict,
+    facts: Callable[[], Mapping[str, str]] = dict,
     raw: Raw | None = None,
     heard: Heard | None = None,
 ) -> None:
-    """Set up logging for this process; call once, first.
+    """Set up logging for this process. Call it once, before anything is logged.
 
     Args:
-        level: the least severe that is written, one of LEVELS.
+        level: the lowest level that is written, one of LEVELS.
         format_: one of FORMATS. Text has colours on a terminal, unless NO_COLOR is set or TERM is dumb.
-        facts: what is to stand in each line that is written now.
-        raw: where to write; None: standard error.
-        heard: told of what is said by structlog. (For ``logging`` see ``user_logging.py``.)
+        facts: returns the fields to add to the line that is being written.
+        raw: where to write. Defaults to standard error.
+        heard: called for printed text that becomes a line of a JSON log. See ``user_logging`` for other lines.
 
     Raises:
-        ConfigError: level or format is none of those.
+        ConfigError: the level or the format is unknown.
     """
     for name, value, choices in (("level", level, LEVELS), ("format", format_, FORMATS)):
         if value not in choices:
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
-
-    def add_facts(_logger: Any, _method: str, values: structlog.typing.EventDict) -> structlog.typing.EventDict:
-        return {**facts(), **values}
-
-    def hear(_logger: Any, _method: str, values: structlog.typing.EventDict) -> structlog.typing.EventDict:
-        if heard is not None and not heard(values):
-            raise structlog.DropEvent
-        return values
-
-    common: list[structlog.typing.Processor] = [
-        structlog.contextvars.merge_contextvars,
-        structlog.processors.add_log_level,
-        structlog.processors.TimeStamper(fmt="iso", utc=True),
-        add_facts,
-    ]
-    shown = _json() if format_ == "json" else _text()
-    lines = Lines(raw or _unbuffered(), format_)
+    _Chosen.names, _Chosen.facts, _Chosen.heard = (level, format_), facts, heard
+    _Chosen.render = _JSON if format_ == "json" else TextRenderer(colours=has_colours())
+    lines = _Chosen.lines = Lines(raw or _unbuffered(), format_)
     structlog.configure(
-        processors=[*common[:-1], hear, add_facts, *shown],
+        processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
         logger_factory=structlog.WriteLoggerFactory(file=lines),  # type: ignore[arg-type]
         cache_logger_on_first_use=True,
     )
-    others = logging.StreamHandler(lines)
-    others.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *shown],
-            foreign_pre_chain=[*common, structlog.stdlib.add_logger_name, add_extra],
-        )
-    )
-    logging.lastResort = others  # of records that have no other handler
+    logging.lastResort = logging.StreamHandler(lines)
+    logging.lastResort.setFormatter(_Formatter())
     warnings.showwarning = _warned
     if format_ == "json":
         only_json()
-    _Chosen.names, _Chosen.facts, _Chosen.heard = (level, format_), facts, heard
 
 
 class _Chosen:
-    """For this process."""
+    """The settings of this process."""
 
     names: Sequence[str] = ()
-    facts: Callable[[], Mapping[str, Any]] = dict
+    facts: Callable[[], Mapping[str, str]] = dict
     heard: Heard | None = None
+    lines: Lines | None = None
+    render: Callable[[Mapping[str, Any]], str] = _JSON
 
 
 def chosen() -> Sequence[str]:
-    """Level and format, for a child process that is to log likewise; nothing: none were."""
+    """Return the level and the format, for a child process. Empty if logging is not configured."""
     return _Chosen.names
 
 
-def add_extra(logger: Any, method: str, values: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """What a record of ``logging`` has besides its text: ``extra``. Not what a handler before us has left in it."""
-    more = _extra(logger, method, values)
-    return {name: value for name, value in more.items() if name not in ("message", "asctime")}
+def is_json() -> bool:
+    return "json" in _Chosen.names
 
 
-_extra: Final = structlog.stdlib.ExtraAdder()
+def has_colours() -> bool:
+    return (
+        sys.stderr is not None
+        and sys.stderr.isatty()
+        and not os.environ.get("NO_COLOR")
+        and os.environ.get("TERM") != "dumb"
+    )
+
+
+def rendered(values: Mapping[str, Any]) -> Line:
+    """Render a line that did not pass through tq's structlog processors, in the format of this process."""
+    context = renamed(structlog.contextvars.get_contextvars(), ("event", "level", "timestamp"))
+    line = _STAMP(None, "", {**context, **values})
+    return Line.of(_Chosen.render(with_fields(line, _Chosen.facts())), dict(values))
+
+
+def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
+    return _STAMP(
+        logger, method, structlog.processors.add_log_level(logger, method, renamed(values, ("level", "timestamp")))
+    )
+
+
+def _render(_logger: Any, _method: str, values: Values) -> Line:
+    return Line.of(_Chosen.render(with_fields(values, _Chosen.facts())), values)
+
+
+def write(values: Mapping[str, Any]) -> None:
+    """Render a line and write it to the log."""
+    assert _Chosen.lines is not None, "configure must be called first"
+    _Chosen.lines.write(f"{rendered(values)}\n")
+
+
+class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return rendered(values_of(record))
 
 
 def silence() -> None:
@@ -162,7 +180,7 @@ class Lines:
                 self._write(self._told())
                 self.lost = 0
             self._write(text)
-        except OSError:
+        except (OSError, ValueError):  # ValueError: a task has closed the stream.
             self.lost += 1
 
     def flush(self) -> None:
@@ -200,29 +218,13 @@ def _nowhere() -> Raw:
     return os.fdopen(taken, "wb", buffering=0)
 
 
-def _json() -> list[structlog.typing.Processor]:
-    frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
-    return [structlog.processors.ExceptionRenderer(frames), structlog.processors.JSONRenderer()]
-
-
-def _text() -> list[structlog.typing.Processor]:
-    colors = (
-        sys.stderr is not None
-        and sys.stderr.isatty()
-        and not os.environ.get("NO_COLOR")
-        and os.environ.get("TERM") != "dumb"
-    )
-    # Not the default formatter: with rich installed, it prints the variables of each frame.
-    return [structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=structlog.dev.plain_traceback)]
-
-
 def pass_on(process: str, line: str) -> None:
-    """What a child process has said, which may be a line of a log in JSON already."""
-    values = _parsed(line)
+    """Add a line of a child process's output, which may already be JSON, to a JSON log."""
+    values = parsed(line)
     if values is None:
         structlog.get_logger().info(line, process=process)
     else:
-        sys.stderr.write(json.dumps({"process": process, **values}) + "\n")
+        sys.stderr.write(_JSON(with_fields(values, {"process": process})) + "\n")
 
 
 # ---- what others say -------------------------------------------------------------------------------------
@@ -270,11 +272,6 @@ class Printed(io.TextIOBase):
         self._stream = stream
         self._name = name
         self._lines = Lines(getattr(stream.buffer, "raw", stream.buffer), "json")
-        self._log = structlog.wrap_logger(
-            structlog.WriteLogger(self._lines),  # type: ignore[arg-type]
-            [structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso", utc=True), *_json()],
-            structlog.make_filtering_bound_logger(logging.DEBUG),
-        ).bind(logger=name)
         self._begun = threading.local()  # a line of each thread
 
     def __getattr__(self, name: str) -> Any:
@@ -298,21 +295,12 @@ class Printed(io.TextIOBase):
     def flush(self) -> None:
         text = getattr(self._begun, "text", "").strip("\r\n")
         self._begun.text = ""
-        if text and None not in map(_parsed, text.splitlines()):
-            self._lines.write(f"{text}\n")
+        if text and None not in map(parsed, text.split("\n")):
+            self._lines.write(f"{escaped_json(text)}\n")
         elif text:
-            said = {"level": "info", "logger": self._name, "event": text}
-            if _Chosen.heard is None or _Chosen.heard(said):
-                self._log.info(text, **_Chosen.facts())
-
-
-def _parsed(line: str) -> dict[str, Any] | None:
-    """None: it is no object of JSON."""
-    try:
-        values = json.loads(line)
-    except (ValueError, RecursionError):
-        return None
-    return values if isinstance(values, dict) else None
+            values = {"level": "info", "logger": self._name, "event": text}
+            if _Chosen.heard is None or _Chosen.heard(values):
+                self._lines.write(f"{_JSON(with_fields(_STAMP(None, '', values), _Chosen.facts()))}\n")
 
 
 def _is_amid_trace(text: str) -> bool:

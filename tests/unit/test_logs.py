@@ -15,6 +15,7 @@ import structlog
 
 from tq import logs
 from tq.errors import ConfigError
+from tq.log_lines import TextRenderer
 
 SECRET = "payload-of-a-customer"
 
@@ -71,9 +72,8 @@ def test_a_terminal_has_colours_if_it_can_show_them(
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    (renderer,) = logs._text()
-    text = renderer(None, "info", {"event": "serves", "level": "info"})  # type: ignore[arg-type]
-    assert ("\x1b" in str(text)) == is_coloured
+    text = TextRenderer(colours=logs.has_colours())({"event": "serves", "level": "info"})
+    assert ("\x1b" in text) == is_coloured
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,18 @@
-"""The worker's own log, and what its handlers say in it. Users' modules may configure structlog for what they say; what
-the worker says stays as it was told to write it."""
+"""The worker's own log, and the lines that tasks add to it.
+
+The application may configure structlog for its own lines. The worker's lines keep their original configuration.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import contextvars
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 import structlog
 
+from tq import logs, user_logging
 from tq.protocol.outcomes import Said, with_log
 from tq.words import FAIL
 from tq.worker.attempts.logged import Logged
@@ -24,10 +28,22 @@ _CLOCK = RealClock()
 
 class _Kept:
     log: Any = None
+    mirror: Callable[[int, str, int], None] | None = None
+
+
+def set_up(level: str, format_: str, raw: logs.Raw | None = None) -> None:
+    """Configure logging in a worker or in one of its child processes, before the application is imported."""
+    logs.configure(level, format_, facts, raw, heard)
+    user_logging.hear(level, admit, keep)
+
+
+def mirror_to(write: Callable[[int, str, int], None]) -> None:
+    """Also pass each kept line to ``write``, with the attempt's fence and its count of unreported drops."""
+    _Kept.mirror = write
 
 
 def facts() -> dict[str, str]:
-    """Which task speaks here, if one does; as the worker names it."""
+    """Return the fields that identify the current task, if there is one."""
     context = CURRENT.get(None)
     return {} if context is None else _named(context)
 
@@ -36,34 +52,51 @@ def _named(context: Context) -> dict[str, str]:
     return {"id": context.id, "type": context.type}
 
 
-def heard(values: Mapping[str, Any]) -> bool:
-    """See ``tq.logs.Heard``: kept with the attempt that says it, and bounded."""
+def admit(_values: Mapping[str, Any]) -> bool:
+    """Count a line of the current task, and return whether its rate limit allows the line to be written."""
     context = CURRENT.get(None)
     if context is None:
         return True
+    is_admitted = _logged(context).admit(_CLOCK.wall_ms())
+    if is_admitted:
+        tell_left_out(context)
+    return is_admitted
+
+
+def keep(values: Mapping[str, Any]) -> None:
+    """Add a line to the last lines of the current task."""
+    context = CURRENT.get(None)
+    if context is None:
+        return
+    logged = _logged(context)
+    line = logged.keep(_CLOCK.wall_ms(), values)
+    if _Kept.mirror is not None:
+        _Kept.mirror(context.fence, line, logged.left_out)
+
+
+def heard(values: Mapping[str, Any]) -> bool:
+    """Count and keep a line. See ``tq.logs.Heard``."""
+    is_admitted = admit(values)
+    keep(values)
+    return is_admitted
+
+
+def _logged(context: Context) -> Logged:
     logged = context.logged
     if logged is None:
         logged = context.aside.logged = Logged()
-    is_taken = logged.add(_CLOCK.wall_ms(), values)
-    if is_taken and logged.left_out:
-        _tell_left_out(logged, context)
-    return is_taken
+    return logged
 
 
 def with_last_lines(context: Context, said: Said) -> Said:
-    """The outcome of an attempt that has ended; a failure has what was logged last."""
+    """Return the outcome of a finished attempt, with its last lines if it failed."""
     logged = context.logged
     if logged is None:
         return said
-    if logged.left_out:
-        _tell_left_out(logged, context)
+    tell_left_out(context)
     if said[0] in (FAIL, ELSEWHERE):
         error, *rest = said[1]
-        try:
-            lines = logged.lines()
-        except Exception:  # noqa: BLE001 - users' objects, which cannot be shown
-            return said
-        return said[0], [with_log(error, lines), *rest]
+        return said[0], [with_log(error, logged.lines()), *rest]
     return said
 
 
@@ -101,9 +134,16 @@ def tell_timed(context: Context) -> None:
     )
 
 
-def _tell_left_out(logged: Logged, context: Context) -> None:
-    count = logged.take_left_out()
-    get_log().warning("a task logs too much, and lines were left out", **_named(context), left_out=count)
+def tell_left_out(context: Context, count: int = 0) -> None:
+    """Report the lines that the rate limit dropped. ``count`` adds those of a child process that was killed."""
+    if context.logged is not None:
+        count += context.logged.take_left_out()
+    if count:
+        log = get_log().error if "error" in logs.chosen() else get_log().warning  # Visible at every log level.
+        # Outside the task's context, this line is not subject to the limit that it reports.
+        contextvars.Context().run(
+            log, "a task logs too much, and lines were left out", **_named(context), left_out=count
+        )
 
 
 def get_log() -> Any:

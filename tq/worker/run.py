@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 import attrs
 import trio
 
-from tq import limits, logs, revision, user_logging
+from tq import limits, logs, revision
 from tq.dial.access import Access
 from tq.errors import ConfigError
 from tq.worker.core import Settings
@@ -24,7 +24,7 @@ from tq.worker.handlers import Loaded, load
 from tq.worker.life import reload
 from tq.worker.life.loading import load_told
 from tq.worker.life.signals import LastResort
-from tq.worker.log import facts, get_log, heard, kept
+from tq.worker.log import get_log, kept, set_up
 from tq.worker.process_state.usage import children, versions
 from tq.worker.worker import ANEW, CLOSE_S, END_S, Worker
 from tq.world import RealClock, RealRandom
@@ -70,8 +70,7 @@ def main(options: Options) -> int:
         raise ConfigError(f'log format {options.log_format!r}: use "text" or "json"')
     if options.queues == []:
         raise ConfigError('no queue is named: give at least one, as in "--queues default"')
-    logs.configure(options.log_level, options.log_format, facts, _errors_of_our_own(), heard)
-    user_logging.hear(options.log_level, heard)
+    set_up(options.log_level, options.log_format, _errors_of_our_own())
     revision.begin()  # heartbeats will say it
     folder = os.getcwd()
     with kept():

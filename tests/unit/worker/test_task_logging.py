@@ -1,0 +1,287 @@
+"""What a task's log calls put into the worker's log and into the lines that are stored with its error.
+
+Logging is global to a process, so each case runs in a fork of one interpreter that has already imported tq.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+
+ROOT = Path(__file__).parents[3]
+SERVER = """
+import datetime, json, logging, logging.config, logging.handlers, os, queue, sys, traceback
+import structlog
+from tests.unit.worker.jobs import a_context
+from tq.worker import log as worker_log
+from tq.worker.attempts import logged
+from tq.worker.context import CURRENT
+
+class Mask(logging.Filter):
+    def filter(self, record):
+        record.msg, record.args = record.getMessage().replace("SECRET", "***"), ()
+        return True
+
+class MaskingFormatter(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("SECRET", "***")
+
+class Broken:
+    def __repr__(self):
+        raise RuntimeError
+
+def mask(_logger, _method, values):
+    return {**values, "event": values["event"].replace("SECRET", "***")}
+
+def add(handler, level=0, filter=None, formatter=None):
+    handler.setLevel(level)
+    handler.setFormatter(formatter)
+    if filter:
+        handler.addFilter(filter)
+    logging.root.addHandler(handler)
+    return handler
+
+def console(**options):
+    return add(logging.StreamHandler(), **options)
+
+def file(**options):
+    return add(logging.FileHandler("own.log"), **options)
+
+def queued(handler):
+    logging.root.removeHandler(handler)
+    listener = logging.handlers.QueueListener(queue.SimpleQueue(), handler, respect_handler_level=True)
+    listener.start()
+    add(logging.handlers.QueueHandler(listener.queue))
+    ends.append(listener.stop)
+
+ends = []
+for request in iter(sys.stdin.readline, ""):
+    folder, format_, setup, task = json.loads(request)
+    if os.fork():
+        print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+        continue
+    os.chdir(folder)
+    os.dup2(os.open("worker.log", os.O_WRONLY | os.O_CREAT), 1)
+    os.dup2(1, 2)
+    try:
+        worker_log.set_up("info", format_)
+        log, slog, context = logging.getLogger("shop"), structlog.get_logger(), a_context()
+        with worker_log.kept():
+            exec(setup)
+            CURRENT.set(context)
+            exec(task)
+            worker_log.tell_left_out(context)
+        for end in ends:
+            end()
+        sys.stdout.flush()
+        with open("kept.json", "w") as kept:
+            json.dump([context.id, context.logged.lines() if context.logged else []], kept)
+    except BaseException:
+        traceback.print_exc()
+        os._exit(1)
+    os._exit(0)
+"""
+
+
+@attrs.frozen
+class Result:
+    id: str
+    kept: str
+    log: str
+
+    @property
+    def lines(self) -> list[dict[str, Any]]:
+        return [json.loads(line, parse_constant=pytest.fail) for line in self.log.splitlines()]
+
+
+Run = Callable[..., Result]
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-c", SERVER]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
+        yield process
+
+
+@pytest.fixture
+def run(server: subprocess.Popen[str], tmp_path: Path) -> Run:
+    def run(setup: str, task: str, format_: str = "text") -> Result:
+        assert server.stdin is not None
+        assert server.stdout is not None
+        print(json.dumps([str(tmp_path), format_, setup, task]), file=server.stdin, flush=True)
+        code, log = server.stdout.readline(), (tmp_path / "worker.log").read_bytes().decode()
+        assert code == "0\n", log
+        id, kept = json.loads((tmp_path / "kept.json").read_text())
+        return Result(id, "\n".join(kept), log)
+
+    return run
+
+
+FORMATS = pytest.mark.parametrize("format_", ["text", "json"])
+THROUGH_LOGGING = "logger_factory=structlog.stdlib.LoggerFactory()"
+WRAPPED = f"structlog.configure([structlog.stdlib.ProcessorFormatter.wrap_for_formatter], {THROUGH_LOGGING})"
+MASKING_PROCESSORS = "structlog.stdlib.ProcessorFormatter(processor=lambda *args: structlog.dev.ConsoleRenderer()(None, '', mask(*args)))"
+
+
+@FORMATS
+@pytest.mark.parametrize(
+    ("setup", "logger"),
+    [
+        ("log.addFilter(Mask())", "log"),
+        ("console(filter=Mask())", "log"),
+        ("console(formatter=MaskingFormatter())", "log"),
+        ("file(filter=Mask())", "log"),
+        ("file(formatter=MaskingFormatter())", "log"),
+        ("file(); console(filter=Mask())", "log"),
+        ("structlog.get_config()['processors'].insert(-1, mask)", "slog"),
+        ("structlog.configure([mask, structlog.processors.JSONRenderer()])", "slog"),
+        ("structlog.configure([mask, structlog.dev.ConsoleRenderer()], logger_factory=structlog.PrintLoggerFactory())", "slog"),
+        (f"structlog.configure([mask, structlog.processors.JSONRenderer()], {THROUGH_LOGGING})", "slog"),
+        (f"{WRAPPED}; console(formatter={MASKING_PROCESSORS})", "slog"),
+        (f"{WRAPPED}; file(formatter={MASKING_PROCESSORS})", "slog"),
+    ],
+)  # fmt: skip
+def test_redaction_applies_to_the_log_and_the_kept_lines(run: Run, setup: str, logger: str, format_: str) -> None:
+    result = run(setup, f"{logger}.info('card SECRET')", format_)
+    assert (result.kept.count("card ***"), result.log.count("card ***")) == (1, 1)
+    assert "SECRET" not in result.kept + result.log
+    assert format_ == "text" or len(result.lines) == 1
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "console(level='ERROR')",
+        "console(level='ERROR'); file()",
+        "console(filter=lambda record: False)",
+        "console(); file(filter=Mask())",
+        "file(level='ERROR')",
+        "file(filter=lambda record: False)",
+        "queued(console(filter=Mask()))",
+        "queued(file(level='ERROR'))",
+        "log.propagate = False",
+        "log.propagate = False; log.addHandler(logging.NullHandler())",
+        "logging.config.dictConfig({'version': 1, 'disable_existing_loggers': True})",
+    ],
+)
+def test_what_the_application_drops_or_masks_is_not_kept(run: Run, setup: str) -> None:
+    assert "SECRET" not in run(setup, "log.info('card SECRET')").kept
+
+
+def test_a_redacted_traceback_stays_redacted(run: Run) -> None:
+    setup = "log.addFilter(lambda record: setattr(record, 'exc_text', 'ValueError: ***') or True)"
+    result = run(setup, "log.error('failed', exc_info=ValueError('SECRET'))")
+    assert "ValueError: ***" in result.kept
+    assert "SECRET" not in result.kept + result.log
+
+
+@pytest.mark.parametrize("setup", ["console(); queued(file())", "queued(file()); console()", "queued(file())"])
+def test_a_file_behind_a_queue_and_the_log_each_get_the_line(run: Run, setup: str, tmp_path: Path) -> None:
+    result = run(setup, "log.info('paid')")
+    assert [text.count("paid") for text in (result.log, result.kept, (tmp_path / "own.log").read_text())] == [1, 1, 1]
+
+
+def test_structlog_still_finds_the_call_site(run: Run) -> None:
+    setup = "structlog.get_config()['processors'].insert(0, structlog.processors.CallsiteParameterAdder())"
+    (line,) = run(setup, "def pay(): slog.info('paid')\npay()", "json").lines
+    assert line["func_name"] == "pay"
+
+
+def test_kept_lines_show_the_values_at_the_time_of_the_call(run: Run) -> None:
+    assert run("", "items = [1]; slog.info('cart', items=items); items.append(2)").kept.endswith("items=[1]")
+
+
+def test_only_written_lines_count_toward_the_rate_limit(run: Run) -> None:
+    setup = "logged.LINES_MAX = 2; console(level='WARNING')"
+    task = "[log.info('quiet') for _ in range(5)]; [log.warning('loud %d', n) for n in range(5)]"
+    result = run(setup, task, "json")
+    assert [line.get("left_out", line["event"]) for line in result.lines] == ["loud 0", "loud 1", 3]
+    assert result.kept.endswith("loud 4")
+
+
+@FORMATS
+@pytest.mark.parametrize(
+    "values",
+    [
+        "{'by_day': {datetime.date(2026, 1, 2): 7, (1, 2): 8}}",
+        "{'ratio': float('nan'), 'huge': 10**5000}",
+        "{'cycle': (lambda items: items.append(items) or items)([])}",
+        "{'broken': Broken(), 'inside': [Broken()]}",
+        "{'exception': ValueError('x'), 'stack': 5}",
+        "{'name': 'Ada', 'message': 'hello', 'args': 1}",
+    ],
+)
+def test_any_value_can_be_logged(run: Run, values: str, format_: str) -> None:
+    result = run("", f"log.info('first', extra={values}); slog.info('second', **{values})", format_)
+    for text in (result.log, result.kept):
+        assert (text.count("first"), text.count("second")) == (1, 1)
+    assert format_ == "text" or len(result.lines) == 2
+
+
+@pytest.mark.parametrize(
+    ("setup", "task"),
+    [
+        ("", "slog.info('%d SECRET', 'x')"),
+        ("console(filter=lambda record: 1 / 0)", "log.info('SECRET')"),
+        ("structlog.configure([lambda *_: 1 / 0], structlog.stdlib.BoundLogger)", "slog.info('SECRET')"),
+    ],
+)
+def test_a_failed_log_call_is_reported_and_does_not_raise(run: Run, setup: str, task: str) -> None:
+    result = run(setup, task, "json")
+    assert [(line["level"], line["id"]) for line in result.lines] == [("error", result.id)]
+    assert "SECRET" not in result.log
+
+
+def test_values_do_not_replace_the_fields_of_a_line(run: Run) -> None:
+    values = "{'id': 'A', 'type': 'B', 'level': 'C', 'timestamp': 'D', 'extra_id': 'E'}"
+    task = f"log.warning('wrong', extra={values} | {{'event': 'F'}}); slog.warning('wrong', **{values})"
+    result = run("", task, "json")
+    for line, names in zip(result.lines, ("ABCDEF", "ABCDE"), strict=True):
+        assert (line["event"], line["id"], line["level"]) == ("wrong", result.id, "warning")
+        assert set(names) <= set(line.values())
+
+
+@FORMATS
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "",
+        "console()",
+        "console(formatter=logging.Formatter('mine %(message)s'))",
+        "queued(console())",
+        "structlog.configure([structlog.dev.ConsoleRenderer(colors=False)], logger_factory=structlog.PrintLoggerFactory())",
+    ],
+)  # fmt: skip
+def test_text_cannot_control_a_terminal_or_begin_a_line(run: Run, setup: str, format_: str) -> None:
+    task = r"""
+text = "\x1b]0;title\x07\x1b[8m\x9b2J\r\n2026-01-02T03:04:05Z [error] forged"
+log.error(text, extra={text: text}, exc_info=ValueError(text))
+slog.error(text, **{text: text}, exc_info=ValueError(text))
+"""
+    result = run(setup, task, format_)
+    assert "title" in result.log
+    assert not set("\x1b\x07\x9b\r") & set(result.log + result.kept)
+    assert "\n2026-01-02" not in result.log
+
+
+@pytest.mark.parametrize(
+    ("setup", "logger"),
+    [
+        (r"console(formatter=logging.Formatter('\x1b[32m%(message)s\x1b[0m'))", "log"),
+        ("structlog.configure([structlog.dev.ConsoleRenderer(colors=True)])", "slog"),
+        (f"console(); structlog.configure([structlog.dev.ConsoleRenderer(colors=True)], {THROUGH_LOGGING})", "slog"),
+        (f"structlog.configure([structlog.dev.ConsoleRenderer(colors=True)], {THROUGH_LOGGING})", "slog"),
+    ],
+)
+def test_the_colours_of_the_applications_format_stay(run: Run, setup: str, logger: str) -> None:
+    result = run(setup, f"{logger}.info('paid')")
+    assert "\x1b[0m" in result.log
+    assert "x1b" not in result.log + result.kept

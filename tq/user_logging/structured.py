@@ -1,0 +1,94 @@
+"""Hooks for structlog.
+
+Every bound logger runs its processors in ``_process_event``, whatever the application has configured. The hook looks
+only at the result, so it never sees a line that a processor dropped or a value that a processor masked.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import cache, update_wrapper
+from types import FunctionType
+from typing import Any, Final
+
+import structlog
+
+from tq import logs
+from tq.command_line import escaped_json
+from tq.leaks import masked
+from tq.log_lines import FORMATTED, Coloured, Line, Values, escaped_entry, has_escape, parsed
+from tq.user_logging.listener import Listener, is_standard, report_failure
+
+_PROCESS_EVENT: Final = "_process_event"  # structlog documents it for custom wrapper classes.
+_METHODS: Final = ("debug", "info", "msg", "warn", "warning", "error", "exception", "critical", "fatal", "log")
+
+
+@cache
+def install() -> None:
+    base = structlog.BoundLoggerBase
+    setattr(base, _PROCESS_EVENT, _observed(getattr(base, _PROCESS_EVENT)))
+    for level in (logging.NOTSET, *logs.LEVELS.values(), logging.CRITICAL):
+        kind = structlog.make_filtering_bound_logger(level)
+        for name in _METHODS:
+            setattr(kind, name, _guarded(getattr(kind, name)))
+
+
+def _transparent(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep ``hook`` out of call site information: structlog skips frames whose module name begins with its own."""
+    namespace = {**hook.__globals__, "__name__": f"structlog.{__name__}"}
+    return update_wrapper(FunctionType(hook.__code__, namespace, closure=hook.__closure__), original)
+
+
+def _guarded(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Catch the errors that occur outside the processors, such as a message that does not fit its arguments."""
+
+    def log(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - logging must not fail a task
+            report_failure(error)
+            return None
+
+    return _transparent(log, method)
+
+
+def _observed(process: Callable[..., Any]) -> Callable[..., Any]:
+    def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
+        try:
+            args, kwargs = process(bound, method, event, values)
+        except Exception as error:  # noqa: BLE001 - the application's processors
+            report_failure(error)
+            raise structlog.DropEvent from None
+        if len(args) != 1 or not isinstance(args[0], str):
+            return args, kwargs
+        text = args[0]
+        if "\x1b" in text and not isinstance(text, Line):
+            logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
+            if not has_escape(structlog.contextvars.get_contextvars() | logged):
+                text = Coloured(text)
+        stream = getattr(getattr(bound, "_logger", None), "_file", None)
+        if isinstance(stream, logs.Lines) or is_standard(stream):
+            text = _admitted(text, method)
+        return (text,), kwargs
+
+    return _transparent(process_event, process)
+
+
+def _admitted(text: str, method: str) -> str:
+    """Count, keep and escape a line that is on its way to the worker's log. Raises DropEvent at the rate limit."""
+    if isinstance(text, Line):
+        values = text.values
+    else:
+        values = {"level": "error" if method == "exception" else method, "event": text, FORMATTED: text}
+    is_admitted = Listener.admit(values)
+    Listener.keep(values)
+    if not is_admitted:
+        raise structlog.DropEvent
+    if isinstance(text, Line):
+        return text
+    if parsed(text) is not None:
+        return masked(escaped_json(text.replace("\n", " ") if logs.is_json() else text))
+    if logs.is_json():
+        return logs.rendered({"level": values["level"], "event": text})
+    return masked(escaped_entry(text, keep_colours=isinstance(text, Coloured)))
