@@ -154,6 +154,11 @@ class Machine:
         """How many tasks may be claimed from it; 0: it is paused, or its limits are reached."""
         return self._queue_limits.free(queue, self.time_ms)
 
+    @property
+    def session_count(self) -> int:
+        """The number of open worker sessions."""
+        return len(self._sessions)
+
     def is_to_drain(self, session: bytes) -> bool:
         """An operator has asked its worker to end."""
         known = self._sessions.get(session)

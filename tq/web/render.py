@@ -235,6 +235,8 @@ CHANGES: Final = {
 
 
 def change_words(change: Change) -> str:
+    if change.outcome:
+        return f"requested {change.what}, which failed:"
     if change.what == "queue.set" and "paused" in change.facts:
         return "paused" if change.facts["paused"] else "resumed"
     return CHANGES.get(change.what, change.what)
@@ -247,6 +249,9 @@ def told(change: Change) -> str:
         if value in (None, "", []) or name == "paused" or (name == "key" and "name" in change.facts):
             continue
         text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
+        if name in ("tasks", "rejected"):
+            found.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
+            continue
         found.append(name if value is True else text if name in ABOUT else f"{name} {text}")
     return ", ".join(found)
 

@@ -8,14 +8,16 @@ version that does not know them: with whatever needs that format, or when keys a
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import attrs
 
 from tq.broker.asker import Asker
 from tq.broker.leader.services.service import Propose
-from tq.errors import TqError
-from tq.machine.commands import Audited, AuditNote, Command
+from tq.errors import Backpressure, NotLeader, TqError, from_wire
+from tq.machine.access import audit
+from tq.machine.commands import Audited, AuditNote, Command, Purge, Retry, RetryAlone
 from tq.machine.decode import as_array
 
 LINE_BYTES: Final = 256
@@ -34,8 +36,10 @@ class Auditing:
     def propose(
         self, asker: Asker, command: Command, operations: int, size: int, done: Callable[[object, int], None]
     ) -> None:
-        """As ``Proposer.propose``, and written down."""
+        """Propose a command as ``Proposer.propose`` does, and record it in the audit log."""
         if command.format >= Audited.SINCE or self._is_on():
+            if isinstance(command, Retry | RetryAlone | Purge):
+                done = partial(self._record_items, asker, command, done)
             command, size = Audited(_by(asker), asker.peer, as_array(command)), size + LINE_BYTES
         self._propose(command, operations, size, done)
 
@@ -47,6 +51,31 @@ class Auditing:
             self._propose(note, 1, LINE_BYTES, lambda _answer, _index: then())
         else:
             then()
+
+    def amend(self, asker: Asker, what: str, facts: Mapping[str, object], code: str, then: Callable[[], None]) -> None:
+        """Record that an audited change was rejected with error ``code``, then call ``then`` to respond."""
+        if not self._is_on():
+            then()
+            return
+        note = AuditNote(_by(asker), asker.peer, what, [*map(list, facts.items()), [audit.AMENDS, True]], code)
+        try:
+            self._propose(note, 1, LINE_BYTES, lambda _answer, _index: then())
+        except (Backpressure, NotLeader):
+            then()  # the caller needs its response even if the log cannot accept the note
+
+    def _record_items(
+        self, asker: Asker, command: Command, done: Callable[[object, int], None], answer: object, index: int
+    ) -> None:
+        """Record the tasks that a retry or purge rejected. The outcome is an error only if it rejected all of them."""
+        items = answer if isinstance(answer, list) else []
+        errors = [from_wire(error) for _state, error in items if error is not None]
+        rejected = [error for error in errors if not error.retryable]  # the client sends the others again
+        if not rejected:
+            done(answer, index)
+            return
+        what, facts = audit.described(command)
+        code = rejected[0].code if len(rejected) == len(items) else ""
+        self.amend(asker, what, facts | {audit.REJECTED: len(rejected)}, code, partial(done, answer, index))
 
     def _is_on(self) -> bool:
         return self._format() >= Audited.SINCE or (self.is_required and self._refusal(Audited.SINCE) is None)

@@ -3,7 +3,7 @@ another node lead or be replaced."""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any, Final
 
 import attrs
@@ -16,13 +16,13 @@ from tq.broker.access.hidden_queues import is_seen_task
 from tq.broker.access.key_watch import ENDING
 from tq.broker.asker import Asker
 from tq.broker.forwarding.routing import Routing
-from tq.broker.handlers.replies import attempt, replying
+from tq.broker.handlers.replies import Decided, replying
 from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.leases import SessionLife
 from tq.broker.node.replica import Replica
 from tq.broker.statistics.statistics import Statistics
 from tq.broker.statistics.status import Status
-from tq.errors import InvalidRequest, Unsupported
+from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.machine.attempts.session import held_by
 from tq.protocol import messages as m
 from tq.protocol.peer import NODES, REMOVED, RESTORED
@@ -121,6 +121,8 @@ class OperatorRequests:
             events += [cbor.dumps(row) for row in counts if str(row[0]) in seen]
             yield
         numbers = self._status.numbers()
+        if not self._routing.is_serving:  # only the leader tracks leases, but every node has the replicated counts
+            numbers |= {"workers": self._replica.applier.machine.session_count, "leases": numbers["tasks"]["running"]}
         if not seen.are_all:
             tasks = dict.fromkeys(numbers["tasks"], 0)
             look = yield from self._statistics.summary.look()
@@ -142,43 +144,58 @@ class OperatorRequests:
 
     def change_cluster(self, asker: Asker, message: m.ChangeCluster) -> None:
         change, given, rid = message.change, message.arguments, message.rid
+        respond = replying(asker, rid, lambda answer, _index: m.ChangeClusterReply(rid, answer))
         if change == "transfer":
             names = [given.get("from"), given.get("to")]
             if not all(name is None or isinstance(name, str) for name in names):
                 raise InvalidRequest.of("arguments", given, '{"from": a node or nil, "to": a node or nil}')
 
-            def transfer() -> None:
-                attempt(
-                    asker, rid, lambda: asker.send(m.ChangeClusterReply(rid, self._leadership.hand_over.ask(*names)))
-                )
+            def transfer(done: Decided) -> None:
+                done(self._leadership.hand_over.ask(*names))
 
             if self._leadership.hand_over.is_under_way:  # then nothing is changed, and a line would wait for its end
-                transfer()
+                transfer(respond)
             else:
-                self._auditing.note(asker, "cluster.transfer", {"to": _short(names[1])}, transfer)
+                self._audit(asker, "cluster.transfer", {"to": _short(names[1])}, transfer, respond)
         elif change == "plan":
             plan = self._leadership.adding.plan(given.get("add", []), given.get("remove", []))
             asker.send(m.ChangeClusterReply(rid, plan))
         elif change in ("replace", "add", "remove"):
             adding, node = self._leadership.adding, given.get("node")
-            done = replying(asker, rid, lambda answer, _index: m.ChangeClusterReply(rid, answer))
 
-            def begin() -> None:
+            def begin(done: Decided) -> None:
                 if change == "add":
                     adding.add(node, done)
                 elif change == "remove":
-                    asker.send(m.ChangeClusterReply(rid, adding.remove(node)))
+                    done(adding.remove(node))
                 else:
                     self._leadership.replacing.ask(node, given.get("incarnation"), done)
 
             if change == "replace" and given.get("incarnation") is None:  # nothing is changed
-                begin()
+                begin(respond)
             else:
-                self._auditing.note(
-                    asker, f"cluster.{change}", {"node": _short(node)}, lambda: attempt(asker, rid, begin)
-                )
+                self._audit(asker, f"cluster.{change}", {"node": _short(node)}, begin, respond)
         else:
             raise Unsupported(f'this broker does not know the change "{change[:80]}" for a cluster')
+
+    def _audit(
+        self, asker: Asker, what: str, facts: dict[str, Any], begin: Callable[[Decided], None], respond: Decided
+    ) -> None:
+        """Record a cluster change in the audit log, start it, and record the error if it is rejected."""
+
+        def done(answer: object, index: int = 0) -> None:
+            if isinstance(answer, TqError):
+                self._auditing.amend(asker, what, facts, answer.code, lambda: respond(answer))
+            else:
+                respond(answer, index)
+
+        def start() -> None:
+            try:
+                begin(done)
+            except TqError as error:
+                done(error)
+
+        self._auditing.note(asker, what, facts, start)
 
 
 def _short(name: object) -> str | None:

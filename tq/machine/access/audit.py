@@ -23,6 +23,13 @@ from tq.store.txn import ReadTxn
 from tq.words import JOB_VERBS
 
 DROPPED_AT_ONCE: Final = 10
+AMENDS: Final = "amends"
+"""A fact that marks a row as the result of an earlier one, which it replaces when the log is read.
+
+Stored rows must stay identical on all versions, so a rejection that a row does not record gets a row of its own.
+"""
+REJECTED: Final = "rejected"
+"""A fact of such a row: the number of tasks for which the change was rejected."""
 Facts = dict[str, Any]
 
 
@@ -78,10 +85,15 @@ def rows(
     since_ms = max(wanted.since_ms, now_ms - limits.AUDIT_KEEP_MS + 1)
     found: list[Facts] = []
     pairs = txn.scan_back(Table.META, keys.AUDIT, stop, limits.AUDIT_PAGE_MAX)
+    amendments: list[Facts] = []
+    for _key, raw in reversed(txn.scan(Table.META, stop, _STOP, limits.AUDIT_PAGE_MAX)):
+        _is_replaced(_row(raw), amendments)  # a row of the previous page can replace one of this page
     for key, raw in pairs:
-        row = dict(zip(_FIELDS, cbor.loads(raw), strict=True))
+        row = _row(raw)
         if row["time_ms"] < since_ms:
             return found, None
+        if _is_replaced(row, amendments):
+            continue
         if wanted.by in (None, row["by"]) and row["what"].startswith(wanted.what):
             found.append({"number": _number(key), **row})
     return found, _number(pairs[-1][0]) if len(pairs) == limits.AUDIT_PAGE_MAX else None
@@ -89,6 +101,27 @@ def rows(
 
 _FIELDS: Final = ("time_ms", "by", "address", "what", "facts", "outcome")
 _STOP: Final = keys.after(keys.AUDIT)
+
+
+def _row(raw: bytes) -> Facts:
+    return dict(zip(_FIELDS, cbor.loads(raw), strict=True))
+
+
+def _is_replaced(row: Facts, amendments: list[Facts]) -> bool:
+    """Return whether a newer row replaces ``row``, and remove its ``AMENDS`` marker. Pass rows newest first.
+
+    Args:
+        amendments: the rows that newer rows replace and that were not found yet. This function updates the list.
+    """
+    is_amendment = row["facts"].pop(AMENDS, False)
+    facts = {name: value for name, value in row["facts"].items() if name != REJECTED}
+    change = {"by": row["by"], "address": row["address"], "what": row["what"], "facts": facts}
+    if is_amendment:
+        amendments.append(change)
+    elif change in amendments:
+        amendments.remove(change)
+        return True
+    return False
 
 
 def _number(key: bytes) -> int:
