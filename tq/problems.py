@@ -31,6 +31,7 @@ FAILING: Final = 0.1
 LATELY_STEPS: Final = 3
 """Of five minutes."""
 SEE_WHY: Final = "see why, then retry or delete them"
+RUN_AGAIN: Final = "find the cause, then run them again or delete them"
 
 
 class Pause(Protocol):
@@ -102,6 +103,8 @@ class Failures(Protocol):
     def first_at(self) -> float | None: ...
     @property
     def retrying(self) -> int: ...
+    @property
+    def compensated(self) -> int: ...
     @property
     def lately(self) -> Sequence[int]: ...
 
@@ -182,8 +185,13 @@ def _of_failures(group: Failures, rates: tuple[float, float, float] | None) -> P
         )
     found = filter_of_group(group)
     options = " ".join(f"--{name} {{}}" for name in found)
-    command = typed(f"tq retry --state dead {options}", *found.values())
     text = f"{_tasks(group.dead)} failed for good: {kind}{rest}"
+    if group.compensated:
+        text += f". {_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
+    if group.compensated == group.dead:
+        command = typed(f"tq list --state dead {options}", *found.values())
+        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN, command, {}, group.dead)
+    command = typed(f"tq retry --state dead {options}", *found.values())
     return Problem("dead", urgency, text, group.queue, group.first_at, SEE_WHY, command, found, group.dead)
 
 
@@ -194,6 +202,32 @@ def filter_of_group(group: Failures) -> dict[str, str]:
 
 
 # ---- queues and workers ------------------------------------------------------------------------------
+
+
+def limit_advice(facts: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Return advice and a command for a pending task that a limit blocks, or None if no limit blocks it.
+
+    Args:
+        facts: the facts from ``explain``.
+    """
+    limit, queue = facts.get("limit") or {}, facts["queue"]
+    holder = next((typed("tq explain {}", id) for id in limit.get("held_by", ())), "")
+    match limit.get("name"):
+        case "concurrency_key":
+            return "it can start when a running task with the same concurrency key finishes", holder
+        case "order_key":
+            return "it can start when the earlier tasks with the same order key have finished", holder
+        case "rate_key":
+            return "it can start when the rate limit of its key allows", ""
+        case "concurrency":
+            text = "it can start when a running task of the queue finishes, or when you raise the concurrency limit"
+            return text, typed("tq queues set {} --concurrency N", queue)
+        case "rate":
+            text = "it can start when the queue's rate limit allows, or when you raise that limit"
+            return text, typed("tq queues set {} --rate RATE", queue)
+    if "ahead" not in facts:  # only a task that has passed its key limits has a position in the queue
+        return "it can start after the earlier tasks with the same keys", ""
+    return None
 
 
 def by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:

@@ -85,6 +85,13 @@ def test_a_command_with_a_hostile_name_does_nothing_else(change: dict[str, Any])
         assert shlex.split(problem.command).count("mail; reboot") == 1, problem.command
 
 
+@pytest.mark.parametrize(("compensated", "can_retry"), [(1, True), (412, False)])
+def test_a_retry_is_not_recommended_for_compensated_tasks(compensated: int, can_retry: bool) -> None:
+    (problem,) = problems_of(WELL, [MAIL], (WORKER,), [attrs.evolve(DEAD, compensated=compensated)])
+    assert "tq run-again" in problem.text
+    assert problem.command.startswith("tq retry") is bool(problem.tasks) is can_retry
+
+
 def test_the_urgent_comes_first() -> None:
     assert codes(queues=[attrs.evolve(MAIL, name="print")], failures=[DEAD]) == ["no_worker", "dead"]
 

@@ -25,7 +25,8 @@ def add(app: typer.Typer) -> None:
 def failures(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
     """Count dead tasks, and those that will be tried again, by error and place in the code.
 
-    Retry a group with the same values: tq retry --type T --error E --place P.
+    Retry a group with the same values: tq retry --type T --error E --place P. A task whose steps were compensated
+    cannot be retried: use tq run-again ID.
 
     Example: tq failures --watch
     """

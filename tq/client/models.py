@@ -308,7 +308,8 @@ class FailureGroup:
 
     error: class of the exception. place: where in the code, ``shop/mail.py:send``, or empty. dead:
     given up; retrying: will be tried again. message, example: of the latest, and its id. lately: how
-    many in each five minutes of the last hour.
+    many in each five minutes of the last hour. compensated: how many of the dead tasks cannot be retried, because their
+    steps were compensated or another task ran them again. Use ``run_again`` for a compensated task.
     """
 
     queue: str
@@ -322,6 +323,7 @@ class FailureGroup:
     message: str
     example: str
     lately: tuple[int, ...] = ()
+    compensated: int = 0
 
 
 @attrs.frozen

@@ -340,7 +340,10 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
     def failures(self, *, timeout: float | None = None) -> Verb[ListOf[FailureGroup]]:
         """What failed alike, the most dead tasks first. Retry or purge a group with ``retry_where(queue=…, type=…,
         error=…, place=…)``."""
-        reply = yield from self.ask(m.Failures, m.FailuresReply, timeout)
+        try:
+            reply = yield from self.ask(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
+        except Unsupported:  # brokers before 0.4.0 do not count compensated tasks
+            reply = yield from self.ask(m.Failures, m.FailuresReply, timeout)
         return [records.failure_group(row) for row in reply.failures]
 
     def history(self, *, day: bool = False, queue: str | None = None, timeout: float | None = None) -> Verb[History]:

@@ -840,10 +840,15 @@ class LogInReply(Message):
 
 @attrs.frozen
 class Failures(Message):
-    """What failed alike: dead tasks, and those that will be tried again."""
+    """A request for dead and retrying tasks, grouped by error.
+
+    compensated: add the key of that name to each group. Clients of version 0.3.0 reject unknown keys.
+    """
 
     TYPE = 0x36
+    LATER = 1
     rid: Rid
+    compensated: Flag = False
 
 
 @attrs.frozen

@@ -10,6 +10,7 @@ import attrs
 from tq.client.models import WorkerInfo
 from tq.command_line import command
 from tq.near import near_work
+from tq.problems import limit_advice
 
 SAMPLE: Final = "echo"
 """Of ``tq.samples``."""
@@ -32,6 +33,8 @@ def advice(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | None) -> li
             return [Advice("It starts when the queue is resumed", command("tq queues resume {}", facts["queue"]))]
         case "pending" if facts.get("has_worker") is False:
             return _without_worker(facts["type"], facts["queue"], workers or ())
+        case "pending" if limited := limit_advice(facts):
+            return [Advice(f"More workers do not help: {limited[0]}", limited[1])]
         case "pending" if facts.get("ahead"):
             return [
                 Advice("More workers, or more slots in each, take more at a time", "tq worker MODULE --concurrency N")

@@ -9,7 +9,7 @@ from tq.machine.views import failures
 from tq.machine.views.failures import place_of
 from tq.protocol import messages as m
 from tq.spec import Retry
-from tq.words import Outcome
+from tq.words import Feature, Outcome
 
 from .cost import steps
 from .rig import World, id_of, task, task_id
@@ -79,6 +79,22 @@ def test_what_failed_alike_is_one_group():
     assert first["last_ms"] - first["first_ms"] >= 2_000
     assert (len(first["lately"]), sum(first["lately"])) == (12, 3)
     assert reply.is_whole
+
+
+def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
+    world = World()
+    peer = world.connect()
+    session = peer.register(types=("work", *Feature))
+    peer.submit(task(1, retry=Retry(attempts_max=1)))
+    (grant,) = peer.claim(session, 1)
+    peer.call(m.Remember, session, [[id_of(grant), grant[3], 0, b"row", task(2, "refund"), False]])
+    peer.report(session, failed(grant, permanent=False))
+    assert peer.call(m.Failures, True).failures[0]["compensated"] == 0
+    peer.call(m.CancelTask, [task_id(1)], 0)
+    world.advance_ms(KEEP_MS)
+    (group,) = peer.call(m.Failures, True).failures
+    assert (group["dead"], group["compensated"]) == (1, 1)
+    assert "compensated" not in peer.call(m.Failures).failures[0], "released clients reject unknown keys"
 
 
 def test_what_failed_more_than_an_hour_ago_is_not_late():

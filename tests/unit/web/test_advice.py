@@ -23,6 +23,8 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
         ({"state": "pending", "paused": {"by": "ann"}, "has_worker": False}, "is resumed", "tq queues resume print"),
         ({"state": "pending", "has_worker": False}, "a handler for pdf", "tq worker MODULE --queues print"),
         ({"state": "pending", "has_worker": True, "ahead": 3}, "More workers", "tq worker MODULE --concurrency N"),
+        ({"state": "pending", "limit": {"name": "order_key", "held_by": ["x"]}}, "order key", "tq explain x"),
+        ({"state": "pending", "ahead": 3, "limit": {"name": "rate"}}, "rate limit", "tq queues set print --rate RATE"),
         ({"state": "dead", "reason": "poison"}, "the worker's log", ""),
         (
             {"state": "cancelled", "is_undone": True, "refused_undos": [["u", "refund", "full"]]},

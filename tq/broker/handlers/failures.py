@@ -26,21 +26,23 @@ class FailureRequests:
         self._until_ms = 0
 
     def failures(self, asker: Asker, message: m.Failures) -> None:
-        self._replica.sliced_answers.answer(asker, message.rid, self._answer(asker, message.rid))
+        self._replica.sliced_answers.answer(asker, message.rid, self._answer(asker, message))
 
-    def _answer(self, asker: Asker, rid: int) -> Iterator[None]:
+    def _answer(self, asker: Asker, message: m.Failures) -> Iterator[None]:
         if self._last is None or self._clock.monotonic_ms() >= self._until_ms:
             search = Search({} if self._last is None else self._last.read)
             yield from search.run(self._replica.txn)
             self._last, self._until_ms = search, self._clock.monotonic_ms() + KEEP_MS
         seen = asker.principal.queues
         now = self._clock.wall_ms() // STEP_MS
-        rows = [_row(one, now) for one in self._last.found.values() if one.queue in seen]
+        rows = [_row(one, now, message) for one in self._last.found.values() if one.queue in seen]
         rows.sort(key=lambda row: (-row["dead"], -row["retrying"], row["queue"], row["type"]))
-        asker.send(m.FailuresReply(rid, self._replica.applied_index, rows, self._last.is_whole))
+        asker.send(m.FailuresReply(message.rid, self._replica.applied_index, rows, self._last.is_whole))
 
 
-def _row(one: Failures, now: int) -> dict[str, Any]:
+def _row(one: Failures, now: int, request: m.Failures) -> dict[str, Any]:
     row = attrs.asdict(one)
     steps = row.pop("steps")
+    if not request.compensated:
+        del row["compensated"]
     return row | {"lately": [steps.get(step, 0) for step in range(now - STEPS + 1, now + 1)]}

@@ -21,7 +21,7 @@ from typing import Any, Final
 import attrs
 
 from tq.machine import version
-from tq.machine.attempts import history
+from tq.machine.attempts import history, memory
 from tq.machine.commands import END_ERRORS, Timer
 from tq.machine.queues.names import find_name
 from tq.machine.scanning import between
@@ -65,6 +65,7 @@ class Failures:
     place: str
     dead: int = 0
     retrying: int = 0
+    compensated: int = 0
     first_ms: int = 0
     last_ms: int = 0
     message: str = ""
@@ -74,6 +75,7 @@ class Failures:
     def add(self, one: Failure) -> None:
         if one.is_dead:
             self.dead += 1
+            self.compensated += one.is_compensated
         else:
             self.retrying += 1
         step = one.at_ms // STEP_MS
@@ -85,13 +87,16 @@ class Failures:
 
 @attrs.frozen
 class Failure:
-    """Of one task. ``kind``: queue, type, error and place."""
+    """Of one task. ``kind``: queue, type, error and place. ``may_change``: a dead task with steps can be
+    compensated later, so this record must not be reused."""
 
     kind: tuple[str, str, str, str]
     is_dead: bool
     at_ms: int
     id: bytes
     message: str
+    is_compensated: bool = False
+    may_change: bool = False
 
 
 @attrs.define
@@ -114,8 +119,8 @@ class Search:
                 if place == LOOKED_MAX:
                     self.is_whole = False
                     break
-                if key in self.known:
-                    one = self.known[key]
+                one = self.known.get(key)
+                if key in self.known and (one is None or not one.may_change):
                     cost += KNOWN_COST
                 else:
                     one = _read(txn, key[9:])
@@ -151,7 +156,9 @@ def _read(txn: ReadTxn, id: bytes) -> Failure | None:
         return None
     queue, type_ = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
     kind = (queue, type_, error[0], place_of(error[2]))
-    return Failure(kind, task.state is State.DEAD, at_ms, id, error[1][:MESSAGE_CHARS_MAX])
+    is_dead, steps = task.state is State.DEAD, memory.head(txn, task)
+    may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT) and not steps.is_undone
+    return Failure(kind, is_dead, at_ms, id, error[1][:MESSAGE_CHARS_MAX], steps.is_undone, may_change)
 
 
 def last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
