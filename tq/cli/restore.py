@@ -1,10 +1,10 @@
-"""``tq restore``: a new cluster begins with what a backup holds, or a node that does not run."""
+"""``tq restore``: create a new cluster from a backup or from the data directory of a stopped node."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated
 
@@ -16,6 +16,7 @@ from tq.cli.base import USAGE, fail, reports_errors
 from tq.cli.out import echo, say
 from tq.cli.owner import as_owner
 from tq.errors import StorageFailed
+from tq.words import listed
 
 if TYPE_CHECKING:
     from tq.broker.offline.restoring import Restored
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def add(app: typer.Typer) -> None:
-    app.command("restore", short_help="Begin a new cluster with a backup.")(restore)
+    app.command("restore", short_help="Create a new cluster from a backup.")(restore)
 
 
 @reports_errors
@@ -33,7 +34,7 @@ def restore(
         list[Path],
         typer.Argument(
             metavar="FILE",
-            help="The backup, - is standard input; or data directories of nodes that do not run, of which the newest counts.",
+            help="A backup (- for standard input), or data directories of stopped nodes, of which the newest is used.",
             autocompletion=known.files,
             show_default=False,
         ),
@@ -45,14 +46,15 @@ def restore(
         bool, typer.Option("--without-keys", help="Leave the keys of clients and workers out.")
     ] = False,
 ) -> None:
-    """Begin a new cluster with the backup in FILE.
+    """Create a new cluster from the backup in FILE.
 
-    Run it once, on the machine of one node, before its broker is started. Data that are there are never replaced. The
-    other nodes are started with empty data directories, and get everything from this one. Stop what is left of the old
-    cluster first: from now on there are two.
+    First stop all remaining brokers of the old cluster. Then run this command on one node, before you start its
+    broker. Start the other nodes with empty data directories; they copy the state from this node.
 
-    Without a backup, name the data directories that are left of a cluster in the place of FILE: the newest has all
-    tasks that any of them has, and is taken. The node's own may be among them.
+    Without a backup, give the remaining data directories of the old cluster instead. The node's own directory may be
+    one of them. The command uses the newest, which has every accepted task that any of them has.
+
+    A restore never overwrites data. If it fails, it leaves the data directory as it was. If it is killed, run it again.
 
     Example: tq restore tq.backup --config n1.toml
 
@@ -64,7 +66,7 @@ def restore(
     settings = load(config, os.environ).config
     data_dir = settings.node.data_dir
     if len(files) > 1 and (others := [file for file in files if not file.is_dir()]):
-        fail(f"{others[0]} is not a directory: name one backup, or data directories alone", USAGE)
+        fail(f"{others[0]} is not a directory: give either one backup or only data directories", USAGE)
     with nullcontext() if files[0].is_dir() else opened(files[0]) as stream, as_owner(data_dir):
         disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
         try:
@@ -84,24 +86,33 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
 
     clock, random = RealClock(), RealRandom()
     if not isinstance(source, list):
+        say(f"restoring the backup into {disk.root}")
         return restoring.restore(disk, clock, random, node, source, with_keys=with_keys)
     roots = [str(root) for root in source if not root.samefile(disk.root)]
-    if len(roots) < len(source):
-        own = f"{disk.root}/{restoring.put_aside(disk, random, node)}"
+    own = None
+    with ExitStack() as stack:
+        if len(roots) < len(source):
+            if roots:
+                # A restored log has no term that could be compared with those of the old cluster.
+                restoring.check_not_restored(disk)
+                stopped_node.newest(roots, clock)  # Reject a wrong argument before any file is moved.
+            own = f"{disk.root}/{stack.enter_context(restoring.put_aside(disk, random, node))}"
+            roots.append(own)
+        if len(roots) > 1:
+            found = stopped_node.newest(roots, clock)
+            say(f"The newest first: {'; '.join(f'{root} has all up to {last}' for root, last in found.items())}")
+            roots = list(found)
+        say(f"restoring {roots[0]} into {disk.root}")
+        done = restoring.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
+    if own is not None:
         written = max((path.stat().st_mtime for path in Path(own, "raft").glob("*.seg")), default=None)
         until = "" if written is None else f" until {times.moment(written)}"
         say(f"what {disk.root} had{until} is in {own} now; remove it when the new cluster works")
-        roots.append(own)
-    if len(roots) > 1:
-        found = stopped_node.newest(roots, clock)
-        say(f"The newest first: {'; '.join(f'{root} has all up to {last}' for root, last in found.items())}")
-        roots = list(found)
-    return restoring.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
+    return done
 
 
 def _tell(done: Restored, settings: Config) -> None:
     node, peers = settings.node.id, settings.cluster.peers
-    others = [peer.id for peer in peers if peer.id != node]
     counts = ", ".join(f"{count} {state}" for state, count in done.tasks.items() if count)
     moment = times.moment(done.head.time_ms / 1000)
     if done.last is not None:
@@ -114,20 +125,43 @@ def _tell(done: Restored, settings: Config) -> None:
             f"These keys are valid, as they were then: {', '.join(done.keys)}. If one has been revoked since then, "
             "revoke it again"
         )
-    _tell_peers(node, done.head.members, peers)
-    if others:
-        say(
-            f"Start its broker, and those of {' and '.join(others)} with empty data directories: they get everything from it."
-            " These are the nodes of its configuration as it is. Then run tq cluster wait-ready"
-        )
-    else:
-        say("Start its broker")
+    _tell_next_steps(node, _old_peers(node, done.head.members, peers), peers)
 
 
-def _tell_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> None:
-    """The nodes of the old cluster, if the new one will have others; of an even number one
-    is left out, for that forms none. Unknown addresses are as the configuration has them."""
+def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
+    """Tell the operator which brokers to start, but only if the configuration is known to list the right nodes."""
     from tq.cli import node_files
+    from tq.raft.identity import JOINS_ONLY
+
+    others = [peer.id for peer in peers if peer.id != node]
+    differs = bool(old) and set(old) != set(peers) and (len(old) > 1 or bool(peers))
+    if differs:
+        say(
+            f"The configuration has {listed([node, *others])}, but the old cluster had other nodes or addresses. To use "
+            "those, write this under [cluster] on each node before you start any broker:"
+        )
+        echo(node_files.peers(old))
+    if len(peers) in JOINS_ONLY:
+        say(
+            f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each node, "
+            "and add the others later with `tq cluster add`"
+        )
+    if not others:
+        say(f"Start the broker of {node}")
+        return
+    is_settled = not differs and len(peers) not in JOINS_ONLY
+    say(
+        f"Start the broker of {node}, and those of {listed(others) if is_settled else 'the other nodes'} with empty "
+        "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
+        "`tq cluster wait-ready`"
+    )
+
+
+def _old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> list[PeerEntry]:
+    """Return the old cluster's nodes, with the configured address where the backup has none.
+
+    One node of an even number is left out, because an even number cannot create a cluster.
+    """
     from tq.config import PeerEntry
 
     configured = {peer.id: peer for peer in peers}
@@ -135,8 +169,4 @@ def _tell_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[Pee
     found = [entry for entry in known if entry is not None]
     if found and len(found) % 2 == 0:
         found.remove(max(found, key=lambda entry: (entry.id != node, entry.id)))
-    if set(found) != set(peers) and (len(found) > 1 or peers):
-        say(
-            "The old cluster had other nodes. For the same ones, write this into the configuration of each, under [cluster]:"
-        )
-        echo(node_files.peers(found))
+    return found

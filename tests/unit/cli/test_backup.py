@@ -14,7 +14,7 @@ import pytest
 
 from tests.unit.broker.rig import task
 from tests.unit.cli.fake import NOW, FakeClient, run
-from tq.broker.offline import aside, restoring
+from tq.broker.offline import aside, rebuild, restoring
 from tq.cli import backup
 from tq.cli.backup import TRIES_MAX
 from tq.client.models import BackupPart
@@ -241,6 +241,10 @@ def test_the_nodes_of_the_old_cluster_are_shown_if_the_new_one_has_others(tmp_pa
     again = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert (again.exit_code, again.stdout) == (0, ""), again.stderr
     assert "n2 and n3 with empty data directories" in " ".join(again.stderr.split())
+    config.write_text(config.read_text().replace('/again"', '/outdated"').replace("n2", "dead"))
+    outdated = run(FakeClient(), "restore", str(file), "--config", str(config))
+    assert outdated.stdout == shown
+    assert "dead" not in outdated.stderr.splitlines()[-1], "it must not advise starting a replaced machine"
 
 
 def test_one_that_was_cut_short_is_made_anew(tmp_path: Path, file: Path) -> None:
@@ -318,18 +322,72 @@ def test_the_directory_of_a_stopped_node_will_do(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "data")
 
 
-def test_its_own_directory_is_put_aside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _contents(folder: Path) -> dict[Path, bytes | None]:
+    """Every file and directory, except for lock files."""
+    return {
+        path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*") if "lock" not in path.name
+    }
+
+
+@pytest.mark.parametrize("fault", ["not mounted", "another cluster", "failed write"])
+def test_a_failed_restore_leaves_the_own_directory_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    config, data, other = config_of(tmp_path), tmp_path / "data", tmp_path / "other"
+    Identity(RealDisk(str(data)), RealRandom(), node_id="n1", peers=[], has_journal=False)
+    _stopped(data)
+    (data / "lost-1").mkdir()
+    other.mkdir()
+    if fault != "not mounted":
+        _stopped(other)
+    if fault == "another cluster":
+        begin_joining(RealDisk(str(other)), RealRandom(), "n2", b"o" * 16)
+    if fault == "failed write":
+        monkeypatch.setattr(restoring, "renew", _broken_pipe)
+    before = _contents(data)
+    failed = run(FakeClient(), "restore", str(data), str(other), "--config", str(config))
+    assert failed.exit_code != 0
+    assert _contents(data) == before
+
+
+def test_a_corrupt_backup_leaves_a_directory_with_old_files_unchanged(tmp_path: Path, file: Path) -> None:
+    config, data = config_of(tmp_path), tmp_path / "data"
+    (data / "lost-1").mkdir(parents=True)
+    file.write_bytes(file.read_bytes()[:-100])
+    assert run(FakeClient(), "restore", str(file), "--config", str(config)).exit_code == 1
+    assert _contents(data) == {data / "lost-1": None}
+
+
+def test_a_repeated_restore_does_not_switch_to_an_older_directory(tmp_path: Path) -> None:
+    config, data, older = config_of(tmp_path), tmp_path / "data", tmp_path / "older"
+    _stopped(data, term=3, more=1)
+    _stopped(older, term=2)
+    command = ["restore", str(data), str(older), "--config", str(config)]
+    assert run(FakeClient(), *command).exit_code == 0
+    before = _contents(data)
+    assert run(FakeClient(), *command).exit_code == 2
+    assert _contents(data) == before
+
+
+@pytest.mark.parametrize("killed", ["never", "while moving", "while restoring"])
+def test_its_own_directory_is_put_aside(tmp_path: Path, killed: str) -> None:
     config, data = config_of(tmp_path), tmp_path / "data"
     _stopped(data)
-    with monkeypatch.context() as broken:
-        broken.setattr(restoring, "renew", _broken_pipe)
-        failed = run(FakeClient(), "restore", str(data), "--config", str(config))
-        assert "nothing was restored" in failed.stderr
-        with pytest.raises(ConfigError):  # a broker would begin anew
-            Identity(RealDisk(str(data)), RealRandom(), node_id="n1", peers=[], has_journal=False)
+    (data / "lost+found").mkdir()
+    if killed != "never":
+        disk = RealDisk(str(data))
+        rebuild.begin(disk, RealRandom(), "n1")
+        if killed == "while moving":
+            (data / "lost-1" / "store").rename(data / "store")
+            (data / "marks").touch()
+        else:
+            restoring.begin(disk, RealRandom(), "n1")
+        with pytest.raises(ConfigError):  # A broker must not start with an empty state.
+            Identity(disk, RealRandom(), node_id="n1", peers=[], has_journal=False)
     done = run(FakeClient(), "restore", str(data), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert re.search(rf"had until \d.* is in {data}/lost-1 now", " ".join(done.stderr.split()))
+    assert (data / "lost+found").is_dir()
     with aside.opened(str(data)) as txn:
         assert [found["state"] for found in aside.tasks(txn, {})] == ["pending"] * 3
 

@@ -24,6 +24,8 @@ from tq.raft.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.world import LOCK_NAME, Disk, Random
 
 DATA: Final = (JOURNAL_DIRECTORY, "store")
+LOST_AND_FOUND: Final = "lost+found"
+"""Exists at the root of a file system and belongs to root, so the broker's user cannot move it."""
 
 
 def is_done(disk: Disk, node_id: str) -> bool:
@@ -86,7 +88,9 @@ def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_in
 def _to_move(disk: Disk, *, is_begun: bool) -> list[str]:
     """is_begun: it has its new identity. The others may have heard the marks of that: without them they would take it
     for an older copy."""
-    stays = {LOCK_NAME, identity.FILE_NAME, identity.TEMPORARY_NAME, *([marks.FILE_NAME] if is_begun else [])}
+    stays = {LOCK_NAME, LOST_AND_FOUND, identity.FILE_NAME, identity.TEMPORARY_NAME}
+    if is_begun:
+        stays.add(marks.FILE_NAME)
     return [name for name in disk.list() if name not in stays and not ASIDE.fullmatch(name)]
 
 

@@ -13,8 +13,8 @@ Theory
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager
 
 import attrs
 
@@ -27,7 +27,7 @@ from tq.machine.access.keyring import Keyring
 from tq.machine.apply import Machine, encode_entry
 from tq.machine.attempts.session import load_sessions
 from tq.machine.commands import SessionClose
-from tq.raft import identity
+from tq.raft import identity, marks, small_files
 from tq.raft.identity import ASIDE
 from tq.raft.recovery import begin_journal
 from tq.store import keys
@@ -36,7 +36,6 @@ from tq.store.store import Store, StoreFull
 from tq.store.tables import Table
 from tq.world import LOCK_NAME, Clock, Disk, Random, RealDisk
 
-LOST_AND_FOUND = "lost+found"  # at the root of a file system
 STORE_DIRECTORY = "store"
 DIRECTORIES = ("raft", "store", "store.new", "store.next")
 
@@ -54,13 +53,18 @@ class Restored:
 
 
 def begin(disk: Disk, random: Random, node_id: str) -> None:
-    """Mark the directory. What was put aside in it stays. Raises ConfigError: it holds data; OSError."""
+    """Mark the directory as being restored. Its ``lost-N`` directories stay.
+
+    Raises:
+        ConfigError: the directory holds data.
+        OSError: the disk failed.
+    """
     record = identity.peek(disk)
-    if record is not None and record.is_restored and not record.admitted_index:
-        clear(disk, random, node_id)
-    elif record is not None and record.joins and not record.is_formed and _names(disk) == [identity.FILE_NAME]:
-        pass  # nobody admitted it yet
-    elif names := _names(disk):
+    is_unadmitted = record is not None and record.joins and not record.is_formed
+    if _is_interrupted(record):
+        _clear(disk)
+    elif (names := _names(disk)) and not (is_unadmitted and set(names) <= {identity.FILE_NAME, marks.FILE_NAME}):
+        check_not_restored(disk)
         raise ConfigError(
             f"the data directory is not empty ({', '.join(names[:4])}), and a restore does not replace data: stop "
             "the broker, move the files away, and run this again"
@@ -68,18 +72,14 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
     identity.begin_restoring(disk, random, node_id)
 
 
-def clear(disk: Disk, random: Random, node_id: str) -> None:
-    """Take away what a restore that was cut short has put there; the mark goes last. Raises OSError."""
-    for name in _names(disk):
-        if name in DIRECTORIES:
-            for part in disk.list(name):
-                disk.remove(f"{name}/{part}")
-            disk.remove(name)
-    disk.sync_directory()
-    if any(map(ASIDE.fullmatch, disk.list())):
-        identity.begin_joining(disk, random, node_id)  # a broker would begin anew beside what was put aside
-    else:
-        disk.remove(identity.FILE_NAME)
+def check_not_restored(disk: Disk) -> None:
+    """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
+    record = identity.peek(disk)
+    if record is not None and record.is_restored and record.admitted_index:
+        raise ConfigError(
+            "the data directory was already restored, and a restore does not replace data. Nothing was changed. Start "
+            "the brokers to use the restored state. To restore something else, first move the files away"
+        )
 
 
 def renew(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
@@ -122,19 +122,77 @@ def restore_node(
         return attrs.evolve(done, missing=node.missing, last=node.last)
 
 
-def put_aside(disk: Disk, random: Random, node_id: str) -> str:
-    """``disk`` itself has what is to be restored: that goes to a directory in it, which is returned. Until the restore
-    is done, no broker starts there. Again: it is the same one. Raises ConfigError: there is nothing; OSError."""
-    record = identity.peek(disk)
-    place = None
-    if record is not None and record.is_restored and not record.admitted_index:  # a restore was cut short
-        asides = [name for name in disk.list() if ASIDE.fullmatch(name)]
-        place = max(asides, key=lambda name: (len(name), name), default=None)
-    elif record is not None or disk.exists(STORE_DIRECTORY):
-        _, place = rebuild.begin(disk, random, node_id)
-    if place is None:
-        raise ConfigError("the data directory has nothing that could be restored")
-    return place
+@contextmanager
+def put_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
+    """Move the node's own data into a ``lost-N`` subdirectory to restore from there, and yield its name.
+
+    If the block fails, the data is moved back. If the process is killed, no broker starts on the directory, and the
+    next call yields the same subdirectory.
+
+    Raises:
+        ConfigError: the directory holds nothing to restore.
+        OSError: the disk failed.
+    """
+    record, names = identity.peek(disk), disk.list()
+    with ExitStack() as undo:
+        if _is_interrupted(record):
+            place = max(filter(ASIDE.fullmatch, names), key=lambda name: (len(name), name), default=None)
+        elif record is not None or STORE_DIRECTORY in names:
+            undo.callback(_take_back, disk, names, small_files.read(disk, identity.FILE_NAME))
+            _, place = rebuild.begin(disk, random, node_id)
+        else:
+            place = None
+        if place is None:
+            raise ConfigError("the data directory has nothing that could be restored. Is its disk mounted?")
+        yield place
+        undo.pop_all()
+
+
+def _take_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -> None:
+    """Undo ``rebuild.begin`` in a directory that held ``names``. The identity comes last, so no broker starts early."""
+    if _is_interrupted(identity.peek(disk)):
+        return  # The partial restore could not be removed, and the next one would delete whatever is moved back.
+    created = [name for name in disk.list() if ASIDE.fullmatch(name) and name not in names]
+    for aside in created:
+        for name in disk.list(aside):
+            if name != identity.FILE_NAME:
+                disk.rename(f"{aside}/{name}", name)
+        disk.sync_directory(aside)
+    disk.sync_directory()
+    _reset_identity(disk, old_identity)
+    for aside in created:
+        for name in disk.list(aside):
+            disk.remove(f"{aside}/{name}")
+        disk.remove(aside)
+
+
+def _is_interrupted(record: identity.Record | None) -> bool:
+    return record is not None and record.is_restored and not record.admitted_index
+
+
+def _clear(disk: Disk) -> None:
+    """Remove what an unfinished restore has written, except for its mark."""
+    for name in _names(disk):
+        if name in DIRECTORIES:
+            for part in disk.list(name):
+                disk.remove(f"{name}/{part}")
+            disk.remove(name)
+    disk.sync_directory()
+
+
+def _abandon(disk: Disk, old_identity: bytes | None) -> None:
+    """Undo a failed restore. The mark stays if its files cannot be removed."""
+    _clear(disk)
+    _reset_identity(disk, old_identity)
+
+
+def _reset_identity(disk: Disk, data: bytes | None) -> None:
+    """Give the identity file its earlier content. None means that the file did not exist."""
+    if data is not None:
+        small_files.replace(disk, identity.FILE_NAME, data)
+    elif disk.exists(identity.FILE_NAME):
+        disk.remove(identity.FILE_NAME)
+        disk.sync_directory()
 
 
 def _restore(
@@ -146,8 +204,9 @@ def _restore(
             "clock, and run this again"
         )
     with ExitStack() as undo:
+        before = small_files.read(disk, identity.FILE_NAME)
         begin(disk, random, node_id)
-        undo.callback(clear, disk, random, node_id)
+        undo.callback(_abandon, disk, before)
         with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
             head = fill(store)
             index = renew(store, clock.wall_ms(), with_keys=with_keys)
@@ -164,7 +223,7 @@ def finish(disk: Disk, random: Random, index: int) -> None:
 
 
 def _names(disk: Disk) -> list[str]:
-    stays = (LOCK_NAME, LOST_AND_FOUND)
+    stays = (LOCK_NAME, rebuild.LOST_AND_FOUND)
     return [name for name in disk.list() if name not in stays and not ASIDE.fullmatch(name)]
 
 
