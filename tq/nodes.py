@@ -1,5 +1,6 @@
-"""The nodes of a cluster for people, out of its status: what each is, and what is wrong with them. The page and the
-command line have their words from here; ``tq/problems.py`` has what is wrong with queues and workers.
+"""Describes the nodes of a cluster and their problems, from the cluster status, for the web UI and the CLI.
+
+``tq/problems.py`` does the same for queues and workers.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import attrs
 from tq import limits
 from tq.command_line import command as typed
 from tq.times import plain
-from tq.words import listed, without_number
+from tq.words import RefusalKind, listed, without_number
 
 Node = Mapping[str, Any]
 Urgency = Literal["now", "today"]
@@ -108,13 +109,24 @@ def newcomers(status: Mapping[str, Any]) -> list[Node]:
     return [found for node in status.get("nodes", []) for found in node.get("newcomers") or ()]
 
 
+def rejection(status: Mapping[str, Any], name: str) -> str | None:
+    """Return why any member rejects the broker called ``name``, or None."""
+    ways = ((node.get("peers") or {}).get(name) or {} for node in status.get("nodes", []))
+    return next((str(way["refused"]) for way in ways if way.get("refused")), None)
+
+
+def is_down(node: Node) -> bool:
+    """Return whether a node is unavailable. A node that is receiving a copy may only be too busy to respond."""
+    return not node.get("reachable") and not node.get("copy")
+
+
 def copied(node: Node) -> str:
     """How far one is that does not have all yet, and about how long it still needs; empty: it has."""
     copy = node.get("copy")
     if not copy:
         return ""
     if copy["of_bytes"] is None:
-        return "its copy is being made"
+        return "the leader is preparing a snapshot"
     found = f"has {_part(copy['bytes'], copy['of_bytes'])}"
     return found if copy["left_ms"] is None else f"{found}, about {plain(copy['left_ms'] / 1000)} left"
 
@@ -170,18 +182,22 @@ def problems(status: Mapping[str, Any]) -> Iterator[Problem]:
 
 @attrs.frozen
 class _Others:
-    """What is said of a node depends on these.
+    """The facts about the rest of the cluster on which the advice for one node depends.
 
     Attributes:
-        are_up: all nodes, and whether they can be reached; of those that cannot it is told once, and why.
-        away: those with a vote that cannot.
-        spares: who could vote in the place of one, first those that have all.
-        can_spare: the cluster may go on with one less.
-        add: the command that adds another.
-        is_alone: there are no others, and no elections to lose.
-        have_majority: else nobody can be added or removed.
+        nodes: all nodes.
+        ways: how the node that responded is connected to each peer.
+        are_up: whether each node is reachable.
+        away: the unreachable voters.
+        spares: the nodes that could replace a voter, those that are up to date first.
+        can_spare: whether a voter can be removed without a replacement.
+        add: the command that adds a node.
+        is_alone: whether this is a single node, which holds no contested elections.
+        have_majority: whether there is a quorum, without which no node can be added or removed.
     """
 
+    nodes: Sequence[Node]
+    ways: Mapping[str, Mapping[str, Any]]
     are_up: Mapping[str, bool]
     away: Sequence[str]
     spares: Sequence[str]
@@ -196,7 +212,10 @@ class _Others:
         up = [node for node in nodes if node.get("reachable")]
         follow = sorted((node for node in up if _follows(node)), key=lambda node: bool(node.get("copy")))
         reachable, voters = _majority(status)
+        me = (status.get("cluster") or {}).get("answered_by")
         return cls(
+            nodes=nodes,
+            ways=next((node.get("peers") or {} for node in nodes if node["id"] == me), {}),
             are_up={node["id"]: node in up for node in nodes},
             away=[node["id"] for node in nodes if _is(node, "votes") and node not in up],
             spares=[node["id"] for node in follow],
@@ -205,6 +224,18 @@ class _Others:
             is_alone=len(nodes) == 1,
             have_majority=reachable * 2 > voters,
         )
+
+    def connected_to(self, name: str) -> list[str]:
+        """Return the nodes that have a working connection to ``name``."""
+        return [node["id"] for node in self.nodes if ((node.get("peers") or {}).get(name) or {}).get("reachable")]
+
+    def refusal_kind(self, node: Node) -> str | None:
+        """Return the ``RefusalKind`` behind the ``reason`` of an unreachable node, or None."""
+        way = self.ways.get(node["id"]) or {}
+        if "refused_kind" in way:
+            return None if way["refused_kind"] is None else str(way["refused_kind"])
+        # Before 0.4.0, brokers report an empty data directory only in the text of the reason.
+        return RefusalKind.EMPTY if f"run tq cluster add {node['id']};" in str(node.get("reason")) else None
 
 
 def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
@@ -248,14 +279,28 @@ def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
 
 
 def _of_files(nodes: Sequence[Node]) -> Iterator[Problem]:
-    """A node finds the others by the log. Its own list helps it only where the log cannot: told once, for all. It may
-    have those that wait to be added."""
+    """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
     ids = {node["id"] for node in nodes if not _is(node, "removed")}
     new = {found["id"] for node in nodes for found in node.get("newcomers") or ()}
-    old = [node["id"] for node in nodes if node.get("listed") and not ids <= set(node["listed"]) <= ids | new]
-    if old:
-        text = f"cluster.peers is old on {listed(old)}, which matters only to a node that finds nobody by its log"
+    files = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
+    missing = {name: ids - peers for name, peers in files.items() if ids - peers}
+    extra = {name: peers - ids - new for name, peers in files.items() if peers - ids - new}
+    if missing:
+        text = (
+            f"cluster.peers on {listed(list(missing))} does not list every member (missing: {_union(missing)}). A node "
+            "needs that list only if it cannot reach any address in its log"
+        )
         yield Problem("peers", "today", text, "cluster.peers", action=f"list {listed(sorted(ids))} there")
+    if extra:
+        text = (
+            f"cluster.peers on {listed(list(extra))} lists nodes that are not members ({_union(extra)}). Start and add "
+            "them if they are new, or delete them from the list if they were removed"
+        )
+        yield Problem("peers", "today", text, "cluster.peers", action="add the nodes, or update the list")
+
+
+def _union(names: Mapping[str, set[str]]) -> str:
+    return listed(sorted({name for some in names.values() for name in some}))
 
 
 def _of_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
@@ -271,7 +316,7 @@ def _of_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
                 f"{node['id']} waits to be added, but says that it listens at {node['peer']}, where it cannot be reached: "
                 f"{why(node['reason'])}"
             )
-            yield Problem("waiting", "today", text, node["id"], action="mend its cluster.peers", command=LOOK)
+            yield Problem("waiting", "today", text, node["id"], action="correct its cluster.peers", command=LOOK)
 
 
 def _add(status: Mapping[str, Any]) -> str:
@@ -280,42 +325,73 @@ def _add(status: Mapping[str, Any]) -> str:
     return typed("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD
 
 
+def _advice_when_down(node: Node, others: _Others) -> tuple[str, str]:
+    """Return the action and the command for an unreachable node.
+
+    Removing, replacing and restoring all give up the node's data directory, so each is offered with its condition.
+    """
+    name, kind = node["id"], others.refusal_kind(node)
+    remove = typed("tq cluster remove {}", name)
+    if others.connected_to(name):
+        return "check its load and the network", LOOK
+    if kind == RefusalKind.DUPLICATE:
+        return "stop the second broker, and start the real one", LOOK
+    if _is(node, "votes") and not others.have_majority:
+        return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE
+    if kind == RefusalKind.EMPTY:
+        return "mount its disk. Only if the disk is permanently lost, replace it", typed("tq cluster add {}", name)
+    if _is(node, "votes") and others.spares:
+        return f"start it. If it is permanently lost, let {others.spares[0]} replace it", remove
+    if _follows(node) or (_is(node, "votes") and others.can_spare):
+        return "start it. If it is permanently lost, remove it", remove
+    if _is(node, "votes") and not others.is_alone:
+        return "start it. If it is permanently lost, add a replacement", others.add
+    return "start its broker or its machine", LOOK
+
+
+def vote_condition(status: Mapping[str, Any], node: Node) -> str:
+    """Return what a joining node is waiting for before it becomes a voter, as a clause that follows "when"."""
+    return _vote_condition(node, _Others.of(status))
+
+
+def _vote_condition(node: Node, others: _Others) -> str:
+    if others.away:
+        return f"{listed(others.away)} can be reached, or was removed"
+    if node.get("copy"):
+        return f"it is up to date ({copied(node)})"
+    partners = [other for other in others.nodes if _is(other, "joins") and other["id"] != node["id"]]
+    late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
+    if late and len(late) == len(partners):
+        verb = "is" if len(late) == 1 else "are"
+        return f"{listed(late)} {verb} reachable and up to date too, because voters are added in pairs"
+    return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
+
+
 def _of_node(node: Node, others: _Others) -> list[Problem]:
     found: list[Problem] = []
-    remove = typed("tq cluster remove {}", node["id"])
 
     def tell(code: str, urgency: Urgency, text: str, action: str = "", command: str = LOOK) -> None:
         found.append(Problem(code, urgency, text, node["id"], action=action, command=command))
 
     copy = node.get("copy") or {}
-    if not node.get("reachable") and not copy:
+    if is_down(node):
         text = f"cannot be reached: {why(node.get('reason'))}"
-        again = typed("tq cluster add {}", node["id"])
-        if _is(node, "votes") and not others.have_majority:
-            tell("node_down", "now", text, "start it; if too many are lost for good, begin anew", RESTORE)
-        elif again in text:  # it runs, on an empty disk
-            tell("node_down", "now", text, "give it its disk back, or give that up", again)
-        elif _follows(node):
-            tell("node_down", "today", text, "start it, or let it go", remove)
-        elif _is(node, "votes") and others.spares:
-            tell("node_down", "now", text, f"start it, or have {others.spares[0]} take its place", remove)
-        elif _is(node, "votes") and others.can_spare:
-            tell("node_down", "now", text, "start it, or let it go", remove)
-        elif _is(node, "votes") and not others.is_alone:
-            tell("node_down", "now", text, "start it, or add a node that takes its place", others.add)
-        else:
-            tell("node_down", "now", text, "start it, or its machine")
+        if witnesses := others.connected_to(node["id"]):
+            text += f", although it is still connected to {listed(witnesses)}"
+        tell("node_down", "today" if _follows(node) else "now", text, *_advice_when_down(node, others))
         return found
     if copy.get("is_slow") and node.get("snapshot") != "installs":
-        text = f"does not keep up: it takes {_speed(copy['bytes_per_s'])}, and the log grows by {_speed(copy['log_bytes_per_s'])}"
+        text = (
+            f"cannot catch up: it receives {_speed(copy['bytes_per_s'])}, and the log grows by "
+            f"{_speed(copy['log_bytes_per_s'])}"
+        )
         if _follows(node):
-            tell("slow_copy", "today", text, "give it a faster disk or link, or let it go", remove)
+            remove = typed("tq cluster remove {}", node["id"])
+            tell("slow_copy", "today", text, "give it a faster disk or link, or remove it", remove)
         else:
             tell("slow_copy", "today", text, "give it a faster disk or link")
     elif _is(node, "joins") or (node.get("joining") and node.get("standing") is None):
-        when = f"{listed(others.away)} can be reached, or was removed" if others.away else "it is up to date"
-        far = copied(node)
-        text = f"has no vote yet, so it does not count: it gets one when {when}{f' ({far})' if far else ''}"
+        text = f"has no vote yet, so it does not count: it becomes a voter when {_vote_condition(node, others)}"
         tell("joining", "today", text)
     if node.get("disk_is_low"):
         text = "its disk is nearly full: submissions are refused if it leads, or if a majority has no room"

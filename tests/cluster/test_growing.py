@@ -69,7 +69,7 @@ def test_three_become_five_and_three_others_under_load(ground: Ground) -> None:
     try:
         assert "n4 and n5 vote; 2 nodes may fail" in add(new, nodes[0])
         eventually("all are there", lambda: status(nodes[2])["may_lose"] == 2, nodes[2])
-        assert "n1 and n2 are no members any more: stop their brokers" in run("remove", nodes[:2], new[0])
+        assert "n1 and n2 are no longer members: stop their brokers" in run("remove", nodes[:2], new[0])
         for gone in nodes[:2]:
             gone.stop()
     finally:

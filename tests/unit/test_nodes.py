@@ -38,7 +38,10 @@ def cluster(*standings: str, **more: dict[str, Any]) -> dict[str, Any]:
         ({"standing": "votes"}, ""),
         ({}, ""),
         ({"standing": "spare", "copy": None}, "a spare, without a vote"),
-        ({"standing": "joins", "copy": copy(whole=None)}, "votes when it is up to date: its copy is being made"),
+        (
+            {"standing": "joins", "copy": copy(whole=None)},
+            "votes when it is up to date: the leader is preparing a snapshot",
+        ),
         (
             {"standing": "joins", "copy": copy(GIB, 3 * GIB + GIB // 2, left_s=125)},
             "votes when it is up to date: has 1.0 of 3.5 GiB, about 2\xa0min left",
@@ -90,7 +93,7 @@ def test_who_waits_is_added_by_one_line() -> None:
 
 def test_a_new_node_waits_for_a_voter_that_is_away() -> None:
     _, joins, _ = problems(cluster(*THREE, "joins", "joins", n3=DOWN))
-    assert joins.text.endswith("it gets one when n3 can be reached, or was removed")
+    assert joins.text.endswith("when n3 can be reached, or was removed")
 
 
 def test_who_is_sent_a_copy_is_not_down() -> None:
@@ -101,15 +104,13 @@ def test_who_is_sent_a_copy_is_not_down() -> None:
 def test_how_fast_who_does_not_keep_up_is() -> None:
     slow = copy(speed=GIB // 1024, log=3 * GIB // 1024)
     (problem,) = problems(cluster(*THREE, "joins", "joins", n4={"copy": slow}, n5={"standing": "spare"}))
-    assert problem.text == "does not keep up: it takes 1.0 MiB/s, and the log grows by 3.0 MiB/s"
+    assert problem.text == "cannot catch up: it receives 1.0 MiB/s, and the log grows by 3.0 MiB/s"
 
 
 def test_all_files_that_differ_are_told_once() -> None:
-    old = {"listed": ["n1", "n2", "n9"]}
+    old = {"listed": ["n1", "n2"]}
     (problem,) = problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
-    assert str(problem) == (
-        "cluster.peers is old on n1 and n2, which matters only to a node that finds nobody by its log"
-    )
+    assert "on n1 and n2" in problem.text
     assert problem.action == "list n1, n2 and n3 there"
     waits = {"id": "n9", "reachable": True, "reason": None}
     told = problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
@@ -126,3 +127,34 @@ def test_only_those_that_vote_are_a_majority() -> None:
 def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
     found = problems(cluster(*THREE, n2=DOWN, n3=DOWN))
     assert {problem.command for problem in found if problem.code == "node_down"} == {"tq restore --help"}
+
+
+def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
+    (problem,) = problems(cluster("votes", n1={"listed": ["n1", "n2", "n3"]}))
+    assert "n2 and n3" in problem.text
+    assert problem.action != "list n1 there"
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason", "command"),
+    [
+        ("empty", "any wording", "tq cluster add n3"),
+        ("duplicate", emptied_text("n3"), "tq cluster-status"),
+        ("other", emptied_text("n3"), "tq cluster add NODE"),
+    ],
+)
+def test_the_kind_of_a_rejection_decides_the_advice(kind: str, reason: str, command: str) -> None:
+    way = {"peers": {"n3": {"refused": reason, "refused_kind": kind}}}
+    (problem,) = problems(cluster(*THREE, n1=way, n3={**DOWN, "reason": reason}))
+    assert problem.command == command
+
+
+def test_a_node_that_another_member_reaches_is_not_offered_for_removal() -> None:
+    (problem,) = problems(cluster(*THREE, "spare", n2={"peers": {"n3": {"reachable": True}}}, n3=DOWN))
+    assert (problem.code, problem.command) == ("node_down", "tq cluster-status")
+
+
+@pytest.mark.parametrize("partner", [DOWN, {"copy": copy()}])
+def test_a_new_node_names_the_partner_that_it_waits_for(partner: dict[str, Any]) -> None:
+    joining, _ = problems(cluster(*THREE, "joins", "joins", n5=partner))
+    assert (joining.about, "n5" in joining.text) == ("n4", True)

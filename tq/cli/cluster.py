@@ -56,7 +56,7 @@ def add(app: typer.Typer) -> None:
     group.command("transfer", short_help="Let another node lead.")(transfer)
     group.command("roll", short_help="Restart or upgrade the nodes one after the other.")(roll.roll)
     group.command("add", short_help="Add new nodes.")(members.add)
-    group.command("remove", short_help="Let nodes go.")(members.remove)
+    group.command("remove", short_help="Remove nodes from the cluster.")(members.remove)
     group.command("rebuild", short_help="Rebuild a node whose data is lost.")(rebuild.rebuild)
     app.add_typer(
         group,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -11,12 +12,13 @@ import attrs
 import typer
 
 from tq.cli import known, show
+from tq.cli.announced import address_problem
 from tq.cli.base import COMMON, FAILED, Common, Format, connect, reports_errors, world
 from tq.cli.cluster import IN_HEADLINE, headline, problems, to_type
 from tq.cli.config import read_as_broker
 from tq.cli.node_access import reach
 from tq.cli.out import safe, say
-from tq.cli.ready import uniform
+from tq.cli.ready import Status, uniform
 from tq.command_line import command as typed
 from tq.errors import BrokerUnavailable, ConfigError, TqError
 
@@ -70,14 +72,15 @@ def doctor(
         if settings is not None and common.brokers is None:
             nodes = [peer.client for peer in settings.cluster.peers] or [settings.client_address]
             common = attrs.evolve(common, brokers=reach(here, settings, nodes))
+    check_address = partial(address_problem, context, common)
     if config is None or common.brokers or here.environ.get("TQ_BROKERS"):  # else nobody knows where it is
         with connect(context, common) as client:
-            found += _of_cluster(client, me)
+            found += _of_cluster(client, me, check_address)
     if found[-1]["about"] == "forming":  # each node knows only for whom it waits itself
         found.pop()
         for address in (common.brokers or "").split(","):
             with connect(context, attrs.evolve(common, brokers=address or None)) as client:
-                found += _of_cluster(client, me)
+                found += _of_cluster(client, me, check_address)
     wrong = sum(1 for row in found if row["state"] == "wrong")
     if common.output is Format.TABLE:
         for row in found:
@@ -118,9 +121,9 @@ def _of_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     return settings, rows
 
 
-def _of_cluster(client: Any, me: str | None) -> Iterator[Row]:
-    """me: the node on this machine."""
-    from tq.nodes import newcomers
+def _of_cluster(client: Any, me: str | None, check_address: Callable[[Status, str], str | None]) -> Iterator[Row]:
+    """Examine the cluster, and the membership and the announced address of ``me``, the node on this machine."""
+    from tq.nodes import newcomers, rejection
 
     try:
         status = uniform(client.cluster_status())
@@ -143,11 +146,13 @@ def _of_cluster(client: Any, me: str | None) -> Iterator[Row]:
             yield _row(node["id"], "status", f"{node['role']}, {node.get('lag') or 'no'} entries behind")
     names = {node["id"] for node in nodes}
     if me not in (None, *names, *(node["id"] for node in newcomers(status))):
-        text = (
+        text = rejection(status, str(me)) or (
             f"is no node of this cluster, and does not wait to be added: start its broker, then {typed('tq cluster add {}', me)}"
             ". If it runs, its log says why it is not heard, as with another secret"
         )
         yield _row(me, "status", text, is_wrong=True)
+    if me is not None and (wrong_address := check_address(status, me)):
+        yield _row(me, "address", wrong_address, is_wrong=True)
     for problem in found:
         if problem.code in IN_HEADLINE:
             continue

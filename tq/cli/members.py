@@ -1,16 +1,18 @@
-"""``tq cluster add`` and ``tq cluster remove``: nodes come and go while the cluster works.
+"""``tq cluster add`` and ``tq cluster remove``: membership changes in a running cluster.
 
-Whoever leads goes on with what was asked for, also when the command has ended. It only asks, and looks.
+The commands only request a change and watch it. The leader completes the change even if the command ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
 
 from tq.cli import known, show
+from tq.cli.announced import address_problem
 from tq.cli.base import (
     COMMON,
     INTERRUPTED,
@@ -26,19 +28,20 @@ from tq.cli.base import (
     world,
 )
 from tq.cli.out import echo, say
-from tq.cli.ready import POLL_S, uniform
-from tq.errors import Backpressure, BrokerUnavailable, NotLeader, Unsupported
-from tq.nodes import copied, removed
-from tq.words import NOT_TRIED, listed
+from tq.cli.ready import POLL_S, Status, uniform
+from tq.command_line import command as typed
+from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
+from tq.nodes import copied, is_down, newcomers, rejection, removed, vote_condition, why
+from tq.words import NOT_TRIED, NodeStanding, listed
 
 ARRIVES_S: Final = 5.0
-"""So long a broker that was just started may take until the cluster has heard of it."""
+"""How long a broker that has just started may take to contact the cluster."""
 
 ANSWERS_S: Final = 15.0
-"""So long the cluster may take to find out that it cannot reach one: where packets are dropped, a try takes 5 s."""
+"""How long the cluster may take to find that a node is unreachable. An attempt takes 5 s if packets are dropped."""
 
 TELL_S: Final = 5.0
-"""How often it is told how far they are."""
+"""The interval between progress reports."""
 
 Plan = dict[str, Any]
 
@@ -49,57 +52,61 @@ def add(
     nodes: Annotated[
         list[str],
         typer.Argument(
-            metavar="NODE", help="Id of a new node whose broker runs.", autocompletion=known.completes(known.newcomers)
+            metavar="NODE",
+            help="ID of a new node whose broker is running.",
+            autocompletion=known.completes(known.newcomers),
         ),
     ],
     dry_run: DryRun = False,
     yes: Yes = False,
     common: Common = COMMON,
 ) -> None:
-    """Add new nodes to a cluster that works.
+    """Add nodes to a running cluster.
 
-    First start their brokers, each with an empty data directory and a configuration whose cluster.peers names nodes
-    of the cluster: they wait to be added. tq config init --add writes what they need.
+    First start their brokers, each with an empty data directory and a cluster.peers that lists nodes of the cluster.
+    tq config init --add writes their configuration.
 
-    A new node fetches everything from the others. New nodes get a vote in pairs, ten seconds after both are up to date:
-    one becomes three, three become five. A single one stays a spare, which takes the place of a node that is removed.
+    A new node first copies all data as a non-voting follower. New nodes become voters in pairs, ten seconds after both
+    are up to date. A single new node stays a non-voting standby, which replaces the next voter that you remove.
 
-    A machine may also take over the name of one that lost its disk: this command asks whether to give up the old
-    data directory.
+    If a member has lost its disk and is running with an empty data directory, this command offers to give up the old
+    directory permanently.
 
-    This command shows how far they are, and may be ended with Ctrl-C: the cluster goes on by itself.
+    The command reports its progress, and you can repeat it safely. After Ctrl-C, the cluster completes the change.
 
     Example: tq cluster add broker4 broker5
     """
     with connect(context, common) as client:
         change = Change(world(context), client, common, nodes)
-        change.await_newcomers()
-        plan = change.plan(add=nodes)
+        status = change.await_newcomers()
+        _check_rejected(status, change.nodes)
+        plan = change.plan(add=change.nodes)
+        replaced, leaving = plan["replaced"], _leaving(status)
+        new = [node for node in change.nodes if node not in plan["members"] or node in leaving]
+        _check_running(status, [node for node in change.nodes if node not in (*new, *replaced)])
         if change.is_settled(plan, dry_run):
             return
-        replaced = plan["replaced"]
         for node in replaced:
-            empty = f"{node} is a member, and has come with an empty data directory"
-            confirm(context, yes, f"{empty}. Give up its old one for good?")
-        if new := [node for node in nodes if node not in replaced]:
+            empty = f"{node} is a member, but is running with an empty data directory"
+            confirm(context, yes, f"{empty}. Give up its old directory permanently?")
+        if new:
             confirm(context, yes, f"Add {listed(new)}?")
-        again = set(replaced) & set(plan["voters"])
-        for node in nodes:
-            change.ask(lambda node=node: client.add_node(node))  # type: ignore[misc]
-        plan = change.follow(
-            lambda plan: (
-                set(nodes) <= set(plan["members"])
-                and again <= set(plan["voters"])
-                and not plan["steps"]
-                and not set(replaced) & set(change.down())
-            )
-        )
-        voting = [node for node in nodes if node in plan["voters"]]
-        following = [node for node in nodes if node not in voting]
-        if voting:
-            say(f"{listed(voting)} vote{_s(voting)}; {change.may_fail(plan)}")
-        if following:
-            say(f"{listed(following)} follow{_s(following)} without a vote{change.why_no_vote(plan)}")
+        # No request is sent for other members: it would replace a directory that became empty after the confirmation.
+        change.request(client.add_node, [node for node in change.nodes if node in (*new, *replaced)])
+        voters = set(change.nodes) & set(plan["voters"])
+        # A removal can be withdrawn while the node is down.
+        must_run = [node for node in change.nodes if node in replaced or node not in leaving]
+
+        def is_done(plan: Plan, status: Status) -> bool:
+            is_listed = set(change.nodes) <= set(plan["members"]) and voters <= set(plan["voters"])
+            return is_listed and not plan["steps"] and all(_is_usable(plan, status, node) for node in must_run)
+
+        plan, status = change.follow(is_done)
+        for node in change.nodes:
+            if problem := address_problem(context, common, status, node):
+                say(f"warning: {problem}")
+        for line in _added(plan, status, change.nodes):
+            say(line)
 
 
 @reports_errors
@@ -107,77 +114,111 @@ def remove(
     context: typer.Context,
     nodes: Annotated[
         list[str],
-        typer.Argument(metavar="NODE", help="Id of a node.", autocompletion=known.completes(known.nodes)),
+        typer.Argument(metavar="NODE", help="ID of a member.", autocompletion=known.completes(known.nodes)),
     ],
     dry_run: DryRun = False,
     yes: Yes = False,
     common: Common = COMMON,
 ) -> None:
-    """Let nodes leave the cluster, whether they run or not.
+    """Remove nodes from the cluster, whether or not they are running.
 
-    If one has a vote, a node without one takes its place first, as soon as that is up to date. Stop its broker when
-    this command says so. Its data directory never counts again.
+    If the cluster has a non-voting standby, it replaces a removed voter. Stop the broker of a removed node when this
+    command tells you to. The cluster never accepts its data directory again.
 
-    It may be ended with Ctrl-C: the cluster goes on by itself.
+    The command reports its progress, and you can repeat it safely. After Ctrl-C, the cluster completes the change.
 
     Example: tq cluster remove broker2
     """
     with connect(context, common) as client:
         change = Change(world(context), client, common, nodes)
-        plan = change.plan(remove=nodes)
+        plan = change.plan(remove=change.nodes)
         if change.is_settled(plan, dry_run):
             return
-        confirm(context, yes, f"Remove {listed(nodes)}?")
-        for node in nodes:
-            change.ask(lambda node=node: client.remove_node(node))  # type: ignore[misc]
-        plan = change.follow(lambda plan: not set(nodes) & set(plan["members"]))
-        brokers = "its broker" if len(nodes) == 1 else "their brokers"
-        members = "is no member" if len(nodes) == 1 else "are no members"
-        until = sorted({id for voters in plan["steps"] for id in voters} - set(plan["voters"]))
-        soon = f" until {listed(until)} vote{_s(until)}" if until else ""
-        say(f"{listed(nodes)} {members} any more: stop {brokers}; {change.may_fail(plan)}{soon}")
+        if earlier := [node for node in change.nodes if node not in plan["members"]]:
+            say(f"{listed(earlier)} {'was' if len(earlier) == 1 else 'were'} already removed")
+        if members := [node for node in change.nodes if node not in earlier]:
+            confirm(context, yes, f"Remove {listed(members)}?")
+        change.request(client.remove_node, members)
+        plan, status = change.follow(lambda plan, _status: not set(change.nodes) & set(plan["members"]))
+        gone = "is no longer a member: stop its broker"
+        if len(change.nodes) > 1:
+            gone = "are no longer members: stop their brokers"
+        until = _future_voters(plan)
+        soon = f" until {listed(until)} vote{_s(until)}. Wait for that with `tq cluster wait-ready`" if until else ""
+        say(f"{listed(change.nodes)} {gone}{_tolerance(plan, status)}{soon}")
 
 
 class Change:
-    """What is asked of the cluster for these nodes."""
+    """A membership change that concerns ``nodes``."""
 
     def __init__(self, here: World, client: Any, common: Common, nodes: list[str]) -> None:
+        self.nodes = list(dict.fromkeys(nodes))
         self._here = here
         self._client = client
         self._common = common
-        self._nodes = nodes
 
-    def await_newcomers(self) -> None:
-        """For a moment, and until it is known whether those that came can be reached: what is wrong then is said by the
-        refusal."""
-        begun, is_tried = self._here.now(), True
-        while self._here.now() < begun + (ARRIVES_S if is_tried else ANSWERS_S):
-            nodes = uniform(self._client.cluster_status())["nodes"]
-            found = [new for node in nodes for new in [node, *(node["newcomers"] or ())] if new["id"] in self._nodes]
-            if {new["id"] for new in found if new["reachable"]} == set(self._nodes):
-                return
-            is_tried = not any(str(new.get("reason")).startswith(NOT_TRIED) for new in found)
+    def await_newcomers(self) -> Status:
+        """Wait briefly until the cluster can reach the nodes or has found that it cannot. Return the last status."""
+        begun = self._here.now()
+        while True:
+            status = self._status()
+            found = [node for node in [*status["nodes"], *newcomers(status)] if node["id"] in self.nodes]
+            is_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in found)
+            is_late = self._here.now() >= begun + (ARRIVES_S if is_tried else ANSWERS_S)
+            if is_late or {node["id"] for node in found if not is_down(node)} == set(self.nodes):
+                return status
             self._here.pause(POLL_S)
 
     def plan(self, **changes: list[str]) -> Plan:
         try:
-            found: Plan = self.ask(lambda: self._client.plan_nodes(**changes))
+            found: Plan = self._retry(partial(self._client.plan_nodes, **changes))
         except Unsupported as error:
             fail(f"{error.message}. Upgrade the nodes first: tq cluster roll")
         return found
 
-    def down(self) -> list[str]:
-        """None, if a node answers that was just removed: it reaches nobody."""
-        status = uniform(self._client.cluster_status())
-        return [] if removed(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
+    def is_settled(self, plan: Plan, dry_run: bool) -> bool:
+        """Show the plan, and return whether the command ends with that."""
+        if self._common.output is not Format.TABLE:
+            show.document(plan, self._common.output)
+        else:
+            for line in _table(plan, _down(self._status()), dry_run):
+                (echo if dry_run else say)(line)
+        return dry_run
 
-    def may_fail(self, plan: Plan) -> str:
-        """Those that it is about are not taken for dead: one that was given its vote has just answered."""
-        count = _spare(plan["voters"], set(self.down()) - set(self._nodes))
-        return f"{count or 'no'} node{'' if count == 1 else 's'} may fail"
+    def request(self, change: Callable[[str], object], nodes: Sequence[str]) -> None:
+        """Request the change for each node. If one fails, report which requests have already taken effect."""
+        for at, node in enumerate(nodes):
+            try:
+                self._retry(partial(change, node))
+            except TqError:
+                if at:
+                    say(f"the change for {listed(nodes[:at])} was accepted. Repeat the command for the other nodes")
+                raise
 
-    def ask(self, request: Callable[[], Any]) -> Any:
-        """As often as the change before is not decided yet."""
+    def follow(self, is_done: Callable[[Plan, Status], bool]) -> tuple[Plan, Status]:
+        """Report what the change is waiting for until it is done, and return the final plan and status."""
+        tell_at = self._here.now() + 2 * POLL_S
+        try:
+            while True:
+                try:
+                    plan, status = self._client.plan_nodes(), self._status()
+                    if is_done(plan, status):
+                        return plan, status
+                    progress = _progress(plan, status)
+                except (Backpressure, BrokerUnavailable, NotLeader) as error:
+                    progress = f"waiting for the cluster: {error.message}"  # The next leader continues the change.
+                if self._here.now() >= tell_at:
+                    say(progress)
+                    tell_at = self._here.now() + TELL_S
+                self._here.pause(POLL_S)
+        except KeyboardInterrupt:
+            fail("the cluster continues the change. `tq cluster-status` shows its progress", INTERRUPTED)
+
+    def _status(self) -> Status:
+        return uniform(self._client.cluster_status())
+
+    def _retry(self, request: Callable[[], Any]) -> Any:
+        """Repeat a request while the previous membership change is not yet committed."""
         end = self._here.now() + self._common.timeout
         while True:
             try:
@@ -187,48 +228,87 @@ class Change:
                     raise
                 self._here.pause(error.retry_after or POLL_S)
 
-    def is_settled(self, plan: Plan, dry_run: bool) -> bool:
-        """Show what would come of it. Returns whether that was all."""
-        if self._common.output is not Format.TABLE:
-            show.document(plan, self._common.output)
-        else:
-            for line in _table(plan, self.down(), dry_run):
-                (echo if dry_run else say)(line)
-        return dry_run
 
-    def follow(self, is_done: Callable[[Plan], bool]) -> Plan:
-        """Until it is so."""
-        tell_at = self._here.now()
-        try:
-            while True:
-                try:
-                    plan: Plan = self._client.plan_nodes()
-                    if is_done(plan):
-                        return plan
-                    if self._here.now() >= tell_at and (progress := self._progress()):
-                        say(progress)
-                        tell_at = self._here.now() + TELL_S
-                except (Backpressure, BrokerUnavailable, NotLeader):
-                    pass  # another leads in a moment, and goes on
-                self._here.pause(POLL_S)
-        except KeyboardInterrupt:
-            fail("the cluster goes on by itself: tq cluster-status shows how far it is", INTERRUPTED)
+def _check_rejected(status: Status, names: Sequence[str]) -> None:
+    """Fail if a member rejects a new node. The leader does not know of it if the node only contacts followers."""
+    present = {node["id"] for node in [*status["nodes"], *newcomers(status)]}
+    for name in names:
+        if name not in present and (reason := rejection(status, name)):
+            fail(f"cannot add {name}: {reason}")
 
-    def _progress(self) -> str:
-        """``broker4 has 1.2 of 3.4 GiB, about 2 min left``; else for whom it may have to wait."""
-        nodes = uniform(self._client.cluster_status())["nodes"]
-        copies = [f"{node['id']} {copied(node)}" for node in nodes if node["id"] in self._nodes and copied(node)]
-        down = [node["id"] for node in nodes if node["id"] not in self._nodes and not node["reachable"]]
-        return "; ".join(copies) or (f"{listed(down)} cannot be reached" if down else "")
 
-    def why_no_vote(self, plan: Plan) -> str:
-        down = self.down()
-        away = [node for node in plan["voters"] if node in down]
-        return f" as long as {listed(away)} cannot be reached" if away else ", as a spare"
+def _check_running(status: Status, members: Collection[str]) -> None:
+    """Fail if one of these members is down. Adding it again would change nothing."""
+    for node in status["nodes"]:
+        if node["id"] in members and is_down(node):
+            fail(
+                f"cannot add {node['id']}: it is already a member, but cannot be reached ({why(node['reason'])}). Start "
+                "its broker. If the broker is running, its log shows why it cannot connect. Nothing was changed"
+            )
+
+
+def _is_usable(plan: Plan, status: Status, name: str) -> bool:
+    """Return whether a member is running. A voter must also be up to date before it adds any fault tolerance."""
+    node = next((node for node in status["nodes"] if node["id"] == name), None)
+    return node is not None and not (is_down(node) or (node["copy"] and name in plan["voters"]))
+
+
+def _leaving(status: Status) -> list[str]:
+    return [node["id"] for node in status["nodes"] if node["standing"] == NodeStanding.LEAVES]
+
+
+def _down(status: Status) -> list[str]:
+    """Return the unreachable members. A removed node of an older version still responds, but cannot tell."""
+    return [] if removed(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
+
+
+def _future_voters(plan: Plan) -> list[str]:
+    return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
+
+
+def _progress(plan: Plan, status: Status) -> str:
+    """Describe what the change is waiting for, as in ``broker4: has 1.2 of 3.4 GiB, about 2 min left``."""
+    nodes = [] if removed(status) else status["nodes"]
+    found = [f"{node['id']}: {copied(node)}" for node in nodes if node["copy"]]
+    found += [f"{node['id']} cannot be reached: {why(node['reason'])}" for node in nodes if is_down(node)]
+    if found:
+        return "; ".join(found)
+    for node in nodes:
+        if node["id"] in _future_voters(plan):
+            return f"waiting for {node['id']}, which becomes a voter when {vote_condition(status, node)}"
+    return "waiting for the cluster to commit the change"
+
+
+def _added(plan: Plan, status: Status, names: Sequence[str]) -> Iterator[str]:
+    """Describe the outcome of ``tq cluster add``."""
+    voting = [name for name in names if name in plan["voters"]]
+    if voting:
+        yield f"{listed(voting)} vote{_s(voting)}{_tolerance(plan, status)}"
+    following = [name for name in names if name not in voting]
+    if not following:
+        return
+    follows = f"{listed(following)} follow{_s(following)} without a vote"
+    away = [name for name in plan["voters"] if name in _down(status)]
+    if not away:
+        yield f"{follows}, as a spare"
+        return
+    command = typed("tq cluster remove" + " {}" * len(away), *away)
+    yield (
+        f"{follows}. {listed(away)} cannot be reached, and no voter is added meanwhile. To replace {listed(away)} "
+        f"permanently, run `{command}`"
+    )
+
+
+def _tolerance(plan: Plan, status: Status) -> str:
+    """Return ``; 1 node may fail``, or nothing if the status came from a removed node."""
+    if removed(status):
+        return ""
+    count = _spare(plan["voters"], _down(status))
+    return f"; {count or 'no'} node{'' if count == 1 else 's'} may fail"
 
 
 def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
-    """How many vote, and how many of them may fail beside those that are down."""
+    """Show the number of voters at each stage, and how many may fail in addition to those that are down."""
     stay_down = [node for node in down if node not in plan["replaced"]]
     *between, last = plan["steps"] or [plan["voters"]]
     worst = min(between, key=lambda voters: (_spare(voters, down), len(voters)), default=None)
@@ -243,7 +323,7 @@ def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
     if stay_down:
         yield f"{listed(stay_down)} cannot be reached"
     if dry_run and plan["replaced"]:
-        yield f"the old data directory of {listed(plan['replaced'])} would be given up for good"
+        yield f"the old data directory of {listed(plan['replaced'])} would be given up permanently"
 
 
 def _spare(voters: list[str], down: Collection[str]) -> int:
@@ -251,5 +331,5 @@ def _spare(voters: list[str], down: Collection[str]) -> int:
 
 
 def _s(names: list[str]) -> str:
-    """Of the verb."""
+    """Return the ending of a verb whose subject is ``names``."""
     return "s" if len(names) == 1 else ""

@@ -119,6 +119,23 @@ def test_a_node_outside_of_the_cluster_is_told_how_it_comes_in(machine: Path) ->
         assert ("start its broker, then tq cluster add broker1" in found.stdout) == (not waiting)
 
 
+def test_a_rejected_node_is_told_the_reason(machine: Path) -> None:
+    rejecting = status({**NODE, "peers": {"broker1": {"refused": "it has foreign data"}}})
+    found = run(calm(cluster_status=rejecting), "doctor", "--config", str(machine / "broker.toml"))
+    assert "broker1: status: it has foreign data" in found.stdout
+
+
+def test_an_announced_address_that_does_not_work_is_a_finding(machine: Path) -> None:
+    def answer() -> dict[str, Any]:
+        if client.where is not None and client.where[0] == "broker1:1":
+            raise BrokerUnavailable("Connection refused")
+        return status({**NODE, "id": "broker1", "address": "broker1:1"}, NODE, {**NODE, "id": "n3"})
+
+    client = calm(cluster_status=answer)
+    found = run(client, "doctor", "--config", str(machine / "broker.toml"), "--output", "json")
+    assert [row["about"] for row in json.loads(found.stdout)["findings"] if row["state"] == "wrong"] == ["address"]
+
+
 def test_a_key_with_which_no_broker_starts_is_named(machine: Path) -> None:
     (machine / "admin.key").chmod(0o644)
     found = run(calm(cluster_status=HEALTHY), "doctor", "--config", str(machine / "broker.toml"))

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import Result
 
 from tests.unit.cli.fake import NOW, FakeClient, run
-from tq.errors import Backpressure, InvalidRequest
+from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest
 
 
 class Cluster:
@@ -29,9 +29,11 @@ class Cluster:
         self.asked_at = NOW
         self.busy = 0
         self.emptied: list[str] = []
+        self.fields: dict[str, dict[str, Any]] = {}  # These override the status of a node.
+        self.client = FakeClient()
 
     def run(self, *args: str, **options: Any) -> Result:
-        client = FakeClient(
+        self.client = client = FakeClient(
             cluster_status=self.status, plan_nodes=self.plan, add_node=self.change(self.members.append),
             remove_node=self.change(self.members.remove),
         )  # fmt: skip
@@ -44,7 +46,8 @@ class Cluster:
         if self.time >= self.asked_at + 1:  # they have started anew
             self.emptied = [name for name in self.emptied if name not in self.asked]
         nodes = [{"id": name, "reachable": name not in self.emptied, "snapshot": None} for name in self.members]
-        nodes[0]["newcomers"] = [{"id": name, "reachable": True} for name in self.waits]
+        nodes = [node | self.fields.get(str(node["id"]), {}) for node in nodes]
+        nodes[0]["newcomers"] = [{"id": name, "reachable": True} for name in self.waits if name not in self.members]
         return {"cluster": {"leader": self.voters[0]}, "may_lose": 1, "nodes": nodes}
 
     def plan(self, add: list[str] | None = None, remove: list[str] | None = None) -> dict[str, Any]:
@@ -60,7 +63,8 @@ class Cluster:
             if self.busy:
                 self.busy -= 1
                 raise Backpressure("the change of voters before is not committed yet", retry_after=0.5)
-            do(name)
+            if name not in self.emptied or do != self.members.append:
+                do(name)
             self.asked.append(name)
             self.asked_at = self.time
 
@@ -94,14 +98,13 @@ def test_who_goes_is_waited_for() -> None:
     cluster = Cluster("abcd", "acd")
     cluster.busy = 1
     result = cluster.run("remove", "b", "--yes")
-    assert result.stderr.splitlines()[-1] == "b is no member any more: stop its broker; 1 node may fail"
+    assert result.stderr.splitlines()[-1] == "b is no longer a member: stop its broker; 1 node may fail"
 
 
 def test_a_dead_one_goes_before_its_successor_votes() -> None:
     result = Cluster("abc", "ac", "acd").run("remove", "b", "--yes")
-    assert result.stderr.splitlines()[-1] == (
-        "b is no member any more: stop its broker; no nodes may fail until d votes"
-    )
+    assert "no nodes may fail until d votes" in result.stderr
+    assert "tq cluster wait-ready" in result.stderr
 
 
 def test_one_that_is_down_may_not_fail_again() -> None:
@@ -129,10 +132,10 @@ def test_who_is_down_meanwhile_is_named() -> None:
 
     cluster.plan = still  # type: ignore[method-assign]
     result = cluster.run("remove", "b", "--yes")
-    assert result.stderr.splitlines()[-3:-1] == ["d cannot be reached"] * 2
+    assert [line.partition(":")[0] for line in result.stderr.splitlines()[-3:-1]] == ["d cannot be reached"] * 2
 
 
-@pytest.mark.parametrize("typed", [("add", "d"), ("remove", "a")])
+@pytest.mark.parametrize("typed", [("add", "e"), ("remove", "a")])
 def test_nothing_is_done_with_dry_run_or_a_no(typed: tuple[str, ...]) -> None:
     cluster = Cluster("abcd", "bcd")
     assert "afterwards     3" in cluster.run(*typed, "--dry-run").stdout
@@ -173,14 +176,14 @@ def test_ctrl_c_ends_the_command_alone() -> None:
     cluster.pause = pause  # type: ignore[method-assign]
     result = cluster.run("add", "d", "e", "--yes")
     assert (result.exit_code, cluster.asked) == (130, ["d", "e"])
-    assert result.stderr.endswith("the cluster goes on by itself: tq cluster-status shows how far it is\n")
+    assert "tq cluster-status" in result.stderr
 
 
 def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> None:
     cluster = Cluster("abc")
     cluster.emptied = ["b"]
-    question = "b is a member, and has come with an empty data directory. Give up its old one for good?"
-    assert "directory of b would be given up for good" in cluster.run("add", "b", "--dry-run").stdout
+    question = "Give up its old directory permanently?"
+    assert "directory of b would be given up permanently" in cluster.run("add", "b", "--dry-run").stdout
     refused = cluster.run("add", "b", interactive=True, text="n\n")
     assert question in refused.output
     assert cluster.asked == []
@@ -189,3 +192,94 @@ def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> Non
     assert cluster.emptied == [], "it has waited until that runs"
     assert "Add b?" not in result.output
     assert "b votes; 1 node may fail" in result.stderr
+
+
+DOWN = {"reachable": False, "reason": "the peer has a different cluster secret"}
+
+
+def test_adding_a_member_that_is_down_fails_before_anything_is_changed() -> None:
+    cluster = Cluster()
+    cluster.fields["b"] = DOWN
+    result = cluster.run("add", "d", "b", "--yes")
+    assert (result.exit_code, cluster.asked) == (1, [])
+    assert str(DOWN["reason"]) in result.stderr
+
+
+def test_a_node_that_only_a_follower_rejects_fails_with_that_reason() -> None:
+    cluster = Cluster(waits="")
+    cluster.fields["c"] = {"peers": {"d": {"refused": "d has foreign data"}}}
+    result = cluster.run("add", "d", "--yes")
+    assert result.exit_code == 1
+    assert "d has foreign data" in result.stderr
+
+
+@pytest.mark.parametrize("state", [DOWN, {"copy": {"bytes": 1, "of_bytes": 9, "left_ms": None}}])
+def test_add_waits_until_a_new_voter_is_usable_and_shows_why(state: dict[str, Any]) -> None:
+    cluster = Cluster("abc", "abcd", "abcde")
+    cluster.fields["d"] = state
+
+    def pause(seconds: float) -> None:
+        cluster.time += seconds
+        if cluster.time > NOW + 7:
+            cluster.fields = {}
+
+    cluster.pause = pause  # type: ignore[method-assign]
+    result = cluster.run("add", "d", "e", "--yes")
+    assert (result.exit_code, cluster.time > NOW + 7) == (0, True)
+    assert state.get("reason", "1 of 9 bytes") in result.stderr
+
+
+def test_a_change_shows_that_it_waits_for_a_leader() -> None:
+    cluster = Cluster("abcd")
+    plan = cluster.plan
+
+    def leaderless(**changes: Any) -> dict[str, Any]:
+        if cluster.asked and cluster.time < NOW + 2:
+            raise BrokerUnavailable("there is no leader")
+        return plan(**changes)
+
+    cluster.plan = leaderless  # type: ignore[method-assign]
+    result = cluster.run("remove", "d", "--yes")
+    assert result.exit_code == 0
+    assert "there is no leader" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["add", "remove"])
+def test_a_repeated_command_succeeds_without_another_request(command: str) -> None:
+    cluster = Cluster("abcd" if command == "remove" else "abc")
+    assert cluster.run(command, "d", "d", "--yes").exit_code == 0
+    assert cluster.run(command, "d").exit_code == 0
+    assert cluster.asked == ["d"]
+
+
+def test_a_removal_can_be_withdrawn_while_the_node_is_down() -> None:
+    cluster = Cluster("abcde")
+    cluster.fields["b"] = DOWN | {"standing": "leaves"}
+    result = cluster.run("add", "b", "--yes")
+    assert (result.exit_code, cluster.asked) == (0, ["b"])
+    assert "1 node may fail" in result.stderr
+
+
+def test_a_replacement_for_a_dead_voter_names_the_next_command() -> None:
+    cluster = Cluster()
+    cluster.fields["b"] = DOWN
+    assert "tq cluster remove b" in cluster.run("add", "d", "--yes").stderr
+
+
+@pytest.mark.parametrize("found", ["this cluster", "another cluster", "nothing"])
+def test_add_warns_of_a_wrong_client_address(found: str) -> None:
+    cluster = Cluster()
+    cluster.fields["d"] = {"address": "d:1"}
+    status = cluster.status
+
+    def by_address() -> dict[str, Any]:
+        assert cluster.client.where is not None
+        if cluster.client.where[0] != "d:1" or found == "this cluster":
+            return status()
+        if found == "nothing":
+            raise BrokerUnavailable("Connection refused")
+        return {"cluster": {"id": "other"}}
+
+    cluster.status = by_address  # type: ignore[method-assign]
+    result = cluster.run("add", "d", "--yes")
+    assert (result.exit_code, "d:1" in result.stderr) == (0, found != "this cluster")

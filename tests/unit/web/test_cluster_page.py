@@ -30,7 +30,10 @@ def test_what_each_node_is_and_who_waits_to_be_added() -> None:
     new = {"id": "n6", "address": "n6:7379", "peer": "n6:7380", "version": "1", "reachable": True, "reason": None}
     far = {"copy": copy(GIB, 2 * GIB, left_s=60)}
     text = shown(cluster(*THREE, "spare", "leaves", n1={"newcomers": [new]}, n3=DOWN, n4=far))
-    assert "n3: cannot be reached: Connection refused; start it, or have n4 take its place tq cluster remove n3" in text
+    assert (
+        "n3: cannot be reached: Connection refused; start it. If it is permanently lost, let n4 replace it tq cluster remove n3"
+        in text
+    )
     assert "n4 at:7379 a spare, without a vote: has 1.0 of 2.0 GiB, about 1 min left" in text
     assert "n5 at:7379 leaves the cluster" in text
     assert "n6 n6:7379 waiting to be added" in text

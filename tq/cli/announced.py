@@ -1,0 +1,38 @@
+"""Checks the client address that a node announces. Brokers never connect to it, so they cannot notice a wrong one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+import typer
+
+from tq.cli.base import Common, connect
+from tq.errors import PermissionDenied, TqError, Unauthenticated
+
+TIMEOUT_S: Final = 5.0
+
+
+def address_problem(context: typer.Context, common: Common, status: Mapping[str, Any], name: str) -> str | None:
+    """Connect to the announced address of a running member as a client would, and describe what is wrong with it."""
+    nodes = status["nodes"]
+    address = next((node.get("address") for node in nodes if node["id"] == name and node["reachable"]), None)
+    if not address or len(nodes) == 1:
+        return None
+    try:
+        with connect(context, attrs.evolve(common, brokers=address, timeout=TIMEOUT_S)) as client:
+            answer = client.cluster_status()["cluster"]
+    except (Unauthenticated, PermissionDenied):
+        return None  # A broker responded. A new member may not have received the keys yet.
+    except TqError as error:
+        why = f"it does not work from this machine ({error.message})"
+    else:
+        # Any member may respond, because the address may be that of a load balancer.
+        if answer.get("id") == status["cluster"].get("id"):
+            return None
+        why = "the broker at that address does not belong to this cluster"
+    return (
+        f"{name} announces the address {address} to clients and workers, but {why}. If the address is wrong, correct "
+        f"`client` in the entry for {name} in its own cluster.peers, and restart its broker"
+    )
