@@ -14,13 +14,13 @@ from tq import spec
 from tq.broker.access.principal import Principal
 from tq.broker.asker import Asker
 from tq.broker.leader.leases import Leases
-from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError, to_wire
+from tq.errors import InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.machine.schedules.plan import NO_ID
 from tq.machine.views import queries
 from tq.machine.views.explain import STRANGER
 from tq.machine.workflows import delegation
 from tq.store.txn import ReadTxn
-from tq.words import FAIL, FOLLOW, KEY_HEADER, WAIT, ReportOutcome, SubmitOutcome
+from tq.words import FAIL, FOLLOW, KEY_HEADER, WAIT, ReportOutcome
 
 Items = list[Any]
 _OTHERS: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?)")
@@ -69,10 +69,13 @@ def is_seen_task(txn: ReadTxn, asker: Asker, id: bytes) -> bool:
     return found is not None and not asker.principal.queues.unseen(found)
 
 
-def check_task(asker: Asker, task: Mapping[str, Any]) -> None:
-    """Raises NotFound: it is in a queue that does not exist for who asks; or it is a group, and one of its tasks is."""
-    if asker.principal.queues.unseen(task.get("queues", [task["queue"]])):
-        raise _missing(task["id"])
+def check_task(txn: ReadTxn, asker: Asker, id: bytes) -> None:
+    """Raise NotFound unless the caller may see this task or group.
+
+    Call this before reading the task. A hidden task, a purged task and an unknown id then cause the same error.
+    """
+    if not asker.principal.queues.are_all and not is_seen_task(txn, asker, id):
+        raise _missing(id)
 
 
 def without_strangers(txn: ReadTxn, asker: Asker, task: dict[str, Any]) -> dict[str, Any]:
@@ -200,20 +203,4 @@ def hidden_specs(
     return hidden
 
 
-def without_holders(txn: ReadTxn, asker: Asker, items: Items) -> Items:
-    """Items of a submission, without a word of tasks in other queues that hold a key."""
-    return [item if item == 0 or _is_seen(txn, asker, item) else list(_TAKEN) for item in items]
-
-
-def _is_seen(txn: ReadTxn, asker: Asker, item: Items) -> bool:
-    outcome, _state, id, _error = item
-    if id is None or outcome == SubmitOutcome.CREATED:
-        return True
-    queues = queries.queues_of(txn, id)
-    if queues is None:  # purged: a duplicate of it has the same content, so also its queue
-        return bool(outcome == SubmitOutcome.DUPLICATE)
-    return not asker.principal.queues.unseen(queues)
-
-
 _STALE = [int(ReportOutcome.STALE), None]
-_TAKEN = (int(SubmitOutcome.CONFLICT), None, None, to_wire(Conflict("this id or key is already used by another task")))

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from tq import limits
-from tq.broker.access import leaked
-from tq.broker.access.hidden_queues import hidden_specs, hidden_tasks
+from tq.broker.access import leaked, shared_names
+from tq.broker.access.hidden_queues import check_task, hidden_specs
 from tq.broker.asker import Asker
 from tq.broker.handlers.answer_types import check_answer
 from tq.broker.handlers.bounds import ITEM_BYTES, bounded_values
 from tq.broker.handlers.replies import replying
 from tq.broker.leader.leadership import Leadership
 from tq.broker.node.replica import Replica
+from tq.errors import TqError
 from tq.leaks import masked
 from tq.machine.commands import Settle
 from tq.protocol import messages as m
-from tq.spec import parse
+from tq.spec import Spec, parse
 from tq.words import FAIL, Outcome
 
 
@@ -25,22 +26,34 @@ class PromiseRequests:
 
     def settle(self, asker: Asker, message: m.Settle) -> None:
         rid, promise, (outcome, body) = message.rid, message.promise, message.answer
-        if len(promise) == limits.ID_BYTES:
-            refused = hidden_tasks(self._replica.txn, asker, [promise])
-        else:
-            bounded_values("promise", [promise], len(promise))
-            refused = leaked.check_specs([promise]) or hidden_specs(self._replica.txn, asker, [promise])
-        if refused:
-            raise refused[0]
+        described = self._check_promise(asker, promise)
+        id = promise if described is None else described.id
         if outcome == Outcome.COMPLETE:
-            check_answer(self._replica.txn, promise if len(promise) == limits.ID_BYTES else parse(promise).id, *body)
+            check_answer(self._replica.txn, id, *body)
         if outcome == FAIL:
             body = [masked(text) for text in body]
         size = ITEM_BYTES + len(promise) + sum(map(len, body))
         by = asker.principal.name or asker.peer
-        self._leadership.propose(
-            Settle(promise, [outcome, body], by),
-            1,
-            size,
-            replying(asker, rid, lambda answer, index: m.SettleReply(rid, index, *answer)),
-        )
+        reply = replying(asker, rid, lambda answer, index: m.SettleReply(rid, index, *answer))
+
+        def decided(answer: object, index: int = 0) -> None:
+            if described is not None and isinstance(answer, TqError):
+                answer = shared_names.settle_error(self._replica.txn, asker, described, answer)
+            reply(answer, index)
+
+        self._leadership.propose(Settle(promise, [outcome, body], by), 1, size, decided)
+
+    def _check_promise(self, asker: Asker, promise: bytes) -> Spec | None:
+        """Raise TqError unless the caller may complete the promise. Return its spec, or None if it is given by id."""
+        txn = self._replica.txn
+        if len(promise) == limits.ID_BYTES:
+            check_task(txn, asker, promise)
+            return None
+        bounded_values("promise", [promise], len(promise))
+        refused = leaked.check_specs([promise]) or hidden_specs(txn, asker, [promise])
+        if refused:
+            raise refused[0]
+        described = parse(promise)
+        if shared_names.is_taken(txn, asker, described.id):
+            raise shared_names.taken()
+        return described

@@ -135,9 +135,9 @@ class Reads:
     def explain(self, asker: Asker, message: m.ExplainTask) -> None:
         def answer() -> None:
             txn = self._replica.txn
+            check_task(txn, asker, message.id)
             is_seen = None if asker.principal.queues.are_all else lambda id: is_seen_task(txn, asker, id)
             why, task = queries.explain(txn, message.id, self._replica.log_time.now_ms(), queries.worked(txn), is_seen)
-            check_task(asker, task)
             asker.send(m.ExplainReply(message.rid, self._replica.applied_index, why, self._shown(asker, task)))
 
         self._replica.once_applied(asker, message.rid, message.min_index, answer)
@@ -145,7 +145,8 @@ class Reads:
     def group_members(self, asker: Asker, message: m.GroupMembers) -> None:
         def answer() -> None:
             txn = self._replica.txn
-            check_task(asker, queries.get_task(txn, message.id, 0))
+            check_task(txn, asker, message.id)
+            queries.get_task(txn, message.id, 0)  # Raises NotFound with the same message as other reads.
             found, cursor = queries.group_members(txn, message.id, message.parts, message.limit, message.cursor)
             members = [self._shown(asker, member) for member in found]
             asker.send(m.GroupMembersReply(message.rid, self._replica.applied_index, members, cursor))
@@ -211,9 +212,8 @@ class Reads:
     # ---- what is shown -----------------------------------------------------------------------------
 
     def _task(self, asker: Asker, id: bytes, parts: int) -> dict[str, Any]:
-        task = queries.get_task(self._replica.txn, id, parts)
-        check_task(asker, task)
-        return self._shown(asker, task)
+        check_task(self._replica.txn, asker, id)
+        return self._shown(asker, queries.get_task(self._replica.txn, id, parts))
 
     def _shown(self, asker: Asker, task: dict[str, Any]) -> dict[str, Any]:
         """What a running task's handler said last stands in the leader's memory; any

@@ -9,7 +9,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits, spec
-from tq.broker.access import hidden_queues, leaked
+from tq.broker.access import hidden_queues, leaked, shared_names
 from tq.broker.access.auditing import Auditing
 from tq.broker.asker import Asker
 from tq.broker.handlers.bounds import bounded, bounded_bytes, bounded_values, text_bytes
@@ -18,7 +18,7 @@ from tq.broker.handlers.replies import replying
 from tq.broker.leader.leadership import Leadership
 from tq.broker.node.replica import Replica
 from tq.broker.statistics.histogram import Histogram
-from tq.errors import DiskFull, InvalidRequest, NotDone, PayloadTooLarge, TqError, to_wire
+from tq.errors import Conflict, DiskFull, InvalidRequest, NotDone, PayloadTooLarge, TqError, to_wire
 from tq.machine import commands
 from tq.machine.views import queries
 from tq.protocol import messages as m
@@ -32,6 +32,10 @@ ROW_BYTES: Final = 9
 
 
 NOTHING: Final[Mapping[int, TqError]] = {}
+_OUTCOMES: Final[Mapping[type[TqError], SubmitOutcome]] = {
+    PayloadTooLarge: SubmitOutcome.TOO_LARGE,
+    Conflict: SubmitOutcome.CONFLICT,
+}
 
 
 @attrs.frozen(eq=False)
@@ -44,12 +48,13 @@ class Writes:
     _took: Histogram  # seconds, of submissions
 
     def submit_narrowly(self, asker: Asker, message: m.SubmitTask) -> None:
-        """By somebody for whom some queues do not exist."""
+        """Submit for an API key that is bound to queues."""
         txn = self._replica.txn
         groups = message.groups or []
         hidden_queues.check_groups(txn, asker, groups)
         hidden = hidden_queues.hidden_specs(txn, asker, message.specs, [group[0] for group in groups])
-        self.submit(asker, message, hidden, lambda items: hidden_queues.without_holders(txn, asker, items))
+        taken = shared_names.taken_specs(txn, asker, message.specs, self._replica.log_time.now_ms())
+        self.submit(asker, message, taken | hidden, shared_names.submit_filter(txn, asker, message.specs))
 
     def submit(
         self,
@@ -95,7 +100,10 @@ class Writes:
         """What the log would refuse need not be written and sent to all nodes
         first. The others of a batch are submitted."""
         specs, groups = message.specs, message.groups
-        rest = [] if message.atomic or groups else [raw for place, raw in enumerate(specs) if place not in refused]
+        is_atomic = message.atomic or bool(groups)
+        if not is_atomic and not asker.principal.queues.are_all:
+            refused = {**refused, **shared_names.orphans(self._replica.txn, asker, specs, refused)}
+        rest = [] if is_atomic else [raw for place, raw in enumerate(specs) if place not in refused]
         not_done = NotDone("nothing of this batch was done, because another item was refused")
         innocent = [int(SubmitOutcome.NOT_DONE), None, None, to_wire(not_done)]
 
@@ -115,10 +123,10 @@ class Writes:
 
     def run_again(self, asker: Asker, message: m.RunAgain) -> None:
         rid, rows = message.rid, message.rows
-        refused = hidden_queues.hidden_tasks(self._replica.txn, asker, [message.task])
-        if refused:
-            raise refused[0]
+        hidden_queues.check_task(self._replica.txn, asker, message.task)
         hidden_queues.check_new(asker, message.id)
+        if shared_names.is_taken(self._replica.txn, asker, message.id):
+            raise shared_names.taken()
         self._check_disk()
         self._leadership.propose(
             commands.RunAgain(message.id, message.task, rows),
@@ -222,7 +230,7 @@ class Writes:
 
 
 def _refused_item(error: TqError) -> list[Any]:
-    outcome = SubmitOutcome.TOO_LARGE if isinstance(error, PayloadTooLarge) else SubmitOutcome.INVALID
+    outcome = _OUTCOMES.get(type(error), SubmitOutcome.INVALID)
     return [int(outcome), None, None, to_wire(error)]
 
 

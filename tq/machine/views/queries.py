@@ -16,7 +16,7 @@ from tq.machine.queues import queue_settings
 from tq.machine.queues.names import find_name
 from tq.machine.scanning import scan
 from tq.machine.settings import Settings
-from tq.machine.tasks import jobs, retention
+from tq.machine.tasks import jobs, retention, unique_times
 from tq.machine.tasks import task as t
 from tq.machine.tasks.cancel import missing
 from tq.machine.views.explain import explain as explain
@@ -30,7 +30,7 @@ from tq.machine.views.show import show
 from tq.machine.views.show_group import group_members as group_members
 from tq.machine.views.show_group import show_group
 from tq.machine.workflows import edges, group, parent_results
-from tq.spec import parse
+from tq.spec import Spec, parse
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -81,6 +81,26 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
         found = group.read(txn, id)
         return None if found is None else found.queues
     return [find_name(txn, keys.KIND_QUEUE, keys.U32.unpack_from(raw, t.QUEUE_AT)[0])]
+
+
+def purged_content(txn: ReadTxn, id: bytes) -> bytes | None:
+    """Return the content hash of a purged task or group, or None if it has no tombstone."""
+    raw = txn.get(Table.TOMBSTONES, id)
+    return None if raw is None else bytes(cbor.loads(raw)[0])
+
+
+def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
+    """Return the id of the task that a submission of ``spec`` would duplicate because of its unique key, if any."""
+    if spec.unique is None or state_of(txn, spec.id) is not None or purged_content(txn, spec.id) is not None:
+        return None
+    if spec.idempotency_key is not None and txn.get(Table.KEYS, keys.idempotency(spec.idempotency_key)) is not None:
+        return None
+    first = unique_times.holder(txn, spec.unique[0], now_ms)
+    if first is not None and (state_of(txn, first) is not None or purged_content(txn, first) is not None):
+        return first
+    prefix = keys.unique_prefix(keys.hashed(spec.unique[0]))
+    row = txn.first(Table.KEYS, prefix, keys.after(prefix))
+    return None if row is None else row[0][len(prefix) :]
 
 
 def id_of_spec(spec: bytes) -> bytes:
