@@ -47,6 +47,14 @@ def names_of(permissions: Permission) -> list[str]:
     return [name for name, permission in NAMES.items() if permission in permissions]
 
 
+def own_notes(key_name: str) -> str:
+    """Return the prefix of the notes that belong to the API keys with this name, whichever queues they are bound to.
+
+    The HTTP API records requests that have an ``Idempotency-Key`` in these notes.
+    """
+    return f"tq-request:{key_name}:"
+
+
 @attrs.frozen
 class Queues:
     """Those that some patterns mean: a name, or the beginning of names and a ``*``. No pattern: all there are."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.auth.permissions import Permission
+from tq.auth.permissions import Permission, Queues, own_notes
 from tq.client.asynchronous import AsyncClient
 from tq.client.plain import plain
 from tq.errors import PermissionDenied, Unsupported
@@ -30,7 +30,11 @@ CREATED: Final = 201
 async def once(
     context: RequestContext, caller: str | None, operation: Operation, arguments: Mapping[str, Any]
 ) -> tuple[RequestContext, bool]:
-    """The visit for this request, and whether it was there before. caller: his own key. Raises OtherContent."""
+    """Return the context for an idempotent request, and whether the request was seen before.
+
+    ``caller`` is the API key that came with the request. Raises OtherContent if the caller has used the same
+    ``Idempotency-Key`` for a different request.
+    """
     if context.idempotency_key is None or operation.method != "POST" or operation.needs is Permission.WORK:
         return context, False
     if operation.name == "submit_tasks":
@@ -39,15 +43,26 @@ async def once(
     content = _hashed(_said(operation.name, arguments))
     is_known = False
     try:
+        name = await _prefix(context) + note
         if CREATED in operation.statuses:
-            _index, (known,) = await context.client.notes([note])
+            _index, (known,) = await context.client.notes([name])
             is_known = known is not None
-        (place,) = await context.client.change_notes([("count", note, content, KEPT_S)])
-    except (PermissionDenied, Unsupported):  # a key that may operate alone, or a cluster of the first release
+        (place,) = await context.client.change_notes([("count", name, content, KEPT_S)])
+    except (PermissionDenied, Unsupported):  # a read-only key, or brokers of an earlier release
         place = 1
     if place > 1:
         raise OtherContent("this Idempotency-Key came with another request before: take a new one")
     return attrs.evolve(context, client=context.client.once(note + content)), is_known
+
+
+async def _prefix(context: RequestContext) -> str:
+    """Return the prefix under which the caller may write notes.
+
+    Keys that may write any note use no prefix, so that they find the notes that earlier releases have written.
+    """
+    who = await context.client.who_am_i()
+    may_write_any = Queues(who.queues).are_all and not {"submit", "work"}.isdisjoint(who.permissions)
+    return "" if may_write_any else own_notes(who.name)
 
 
 def of_form(client: AsyncClient, once: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:

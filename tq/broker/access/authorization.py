@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq.auth.permissions import Permission, names_of
+from tq.auth.permissions import Permission, names_of, own_notes
 from tq.broker.access.hidden_queues import check_queues
 from tq.broker.access.principal import NOBODY, Principal
 from tq.broker.access.rights import RIGHTS, Right
@@ -37,11 +37,14 @@ class Authorization:
         needed = right.needs
         if isinstance(message, m.GiveUp) and message.claim is not None:
             needed = Permission.WORK  # it gives tasks back
+        is_own = _is_about_own_notes(principal, message)
+        if is_own:
+            needed |= Permission.OPERATE
         if needed and not principal.permissions & needed:
             if principal is NOBODY:
                 raise Unauthenticated("this cluster requires an API key, and the client has not sent a valid one")
             raise _denied(principal, right, needed)
-        if not principal.queues.are_all:
+        if not principal.queues.are_all and not is_own:
             check_queues(asker, right.queues(message))
         if principal.key in self.ending:
             raise BrokerUnavailable("this key is being revoked; nothing was done", retry_after=0.1)
@@ -60,6 +63,13 @@ class Authorization:
         life = self._leases.sessions.get(session)
         if life is not None and (life.key not in (None, key) or asker.principal.queues.unseen(life.queues)):
             raise session_lost()
+
+
+def _is_about_own_notes(principal: Principal, message: m.Message) -> bool:
+    if not isinstance(message, (m.ChangeNotes, m.ReadNotes)):
+        return False
+    prefix = own_notes(principal.name)
+    return all(name.startswith(prefix) for name in RIGHTS[type(message)].queues(message))
 
 
 def _denied(principal: Principal, right: Right, needed: Permission) -> PermissionDenied:
