@@ -61,6 +61,20 @@ def new(random: Random, id: str | None = None) -> ApiKey:
     return ApiKey(id, body + _checksum(body))
 
 
+def bearer(authorization: bytes) -> str | None:
+    """Return the credential in the value of an ``Authorization`` header, or None if its scheme is not Bearer.
+
+    HTTP does not define the encoding. curl sends UTF-8, and Python's ``http.client`` sends Latin-1.
+    """
+    scheme, _, credential = authorization.partition(b" ")
+    if scheme.lower() != b"bearer":
+        return None
+    try:
+        return credential.strip().decode()
+    except UnicodeDecodeError:
+        return credential.strip().decode("latin-1")
+
+
 def parse(text: Any) -> ApiKey:
     """White space and quotes around it are no part of it. Raises InvalidRequest, which
     says nothing of what stands there."""

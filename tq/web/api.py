@@ -38,6 +38,7 @@ from tq.world import Clock
 
 KEY_AT_END: Final = "/promises/{name}/{key}"
 FORM_TYPE: Final = "application/x-www-form-urlencoded"
+FORM_FIELDS_MAX: Final = 100
 HEADER: Final = Text(1, KEY_CHARS_MAX, "[!-~]+", "visible ASCII characters")
 USERS_BYTES: Final = {
     "Content-Disposition": "attachment",
@@ -110,12 +111,12 @@ class Api:
         return self._clock.wall_ms() / 1000
 
     def key_of(self, request: Request) -> str | None:
-        """That the caller shows, or the login that it got for one."""
+        """Return the API key of the request, or the login that its cookie contains."""
         is_strange = self._guard.is_listed(request.headers) and not self._guard.is_own(request.headers)
         login = None if is_strange else self.logins.of(request.cookies)  # which was not given to the scripts of others
-        scheme, _, key = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer" and (login is None or key.strip().startswith(api_keys.PREFIX)):
-            return key.strip()
+        key = api_keys.bearer(request.headers.get("authorization", "").encode("latin-1"))
+        if key is not None and (login is None or key.startswith(api_keys.PREFIX)):
+            return key
         return login  # also behind proxies that have logins, and tokens, of their own
 
     async def context(self, stack: AsyncExitStack, key: str | None, request: Request) -> RequestContext:
@@ -138,8 +139,7 @@ class Api:
 
 
 def streamed(events: AsyncIterator[bytes]) -> Response:
-    headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-    return StreamingResponse(events, media_type=STREAM_TYPE, headers=headers)
+    return StreamingResponse(events, media_type=STREAM_TYPE, headers={"X-Accel-Buffering": "no"})
 
 
 def written(operation: Operation, found: Any, *, is_known: bool) -> Response:
@@ -147,8 +147,7 @@ def written(operation: Operation, found: Any, *, is_known: bool) -> Response:
         return Response(status_code=204)
     if isinstance(found, Bytes):
         return Response(found.data, headers={**USERS_BYTES, **called(found.content_type)})
-    headers = {"Cache-Control": "no-store"}
-    return Response(dumps(answer(found)), 200 if is_known else operation.status(found), headers, JSON_TYPE)
+    return Response(dumps(answer(found)), 200 if is_known else operation.status(found), media_type=JSON_TYPE)
 
 
 def called(content_type: str) -> dict[str, str]:
@@ -178,7 +177,7 @@ def unquoted(text: str) -> str:
 
 def refused(error: TqError) -> Response:
     status, found = problem(error)
-    headers = {"Cache-Control": "no-store"}
+    headers = {"Cache-Control": "no-store"}  # The response to a crash does not pass through the middleware.
     after = retry_after(error)
     if after is not None:
         headers["Retry-After"] = str(after)
@@ -237,8 +236,12 @@ def _raw_task(query: Mapping[str, Sequence[str]], body: bytes, content_type: str
 
 
 async def read_form(request: Request) -> dict[str, list[str]]:
-    """Of a page. An empty text stands for nothing, but where a kind says what it means. Raises PayloadTooLarge."""
-    return parse_qs((await read_body(request)).decode("utf-8", "replace"), keep_blank_values=True, max_num_fields=100)
+    """Return the fields of an HTML form, including empty ones. Raises InvalidRequest, PayloadTooLarge."""
+    text = (await read_body(request)).decode("utf-8", "replace")
+    try:
+        return parse_qs(text, keep_blank_values=True, max_num_fields=FORM_FIELDS_MAX)
+    except ValueError:
+        raise InvalidRequest(f"the form has more than {FORM_FIELDS_MAX} fields") from None
 
 
 def not_served(error: Exception) -> Response:

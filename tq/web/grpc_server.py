@@ -32,7 +32,7 @@ from grpc_reflection.v1alpha import reflection
 from tq import limits, saved
 from tq.client.asynchronous import AsyncClient
 from tq.errors import ConfigError, TqError
-from tq.web import messages
+from tq.web import certificates, messages
 from tq.web.answers import problem, retry_after
 from tq.web.clients import Clients, New
 from tq.web.kinds import Maybe, read_all
@@ -129,7 +129,8 @@ class GrpcServer:
 
 
 def _credentials(cert_file: str, key_file: str) -> grpc.ServerCredentials:
-    """Read at each connection, so that new ones are used from then on. Raises ConfigError."""
+    """Return credentials that are read again for each connection, so that renewals apply. Raises ConfigError."""
+    certificates.load(cert_file, key_file, "gRPC")  # grpcio would report an invalid pair as a port that is in use.
 
     def read() -> grpc.ServerCertificateConfiguration:
         pair = saved.pem(saved.read(key_file)), saved.pem(saved.read(cert_file))

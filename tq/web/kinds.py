@@ -182,16 +182,21 @@ class Many:
     def read(self, field: str, value: Any) -> list[Any]:
         if not isinstance(value, list):
             raise InvalidRequest.of(field, value, "must be a list, also with one item")
-        return self._checked(field, [self.of.read(f"{field}[{at}]", item) for at, item in enumerate(value)])
+        self._check_count(field, len(value))
+        return self._distinct(field, [self.of.read(f"{field}[{at}]", item) for at, item in enumerate(value)])
 
     def parse(self, field: str, texts: Sequence[str]) -> list[Any]:
-        return self._checked(field, [self.of.parse(field, [text]) for text in texts])
+        self._check_count(field, len(texts))
+        return self._distinct(field, [self.of.parse(field, [text]) for text in texts])
 
-    def _checked(self, field: str, found: list[Any]) -> list[Any]:
-        if not self.least <= len(found) <= self.most:
+    def _check_count(self, field: str, count: int) -> None:
+        """Call this before reading the items, which would block other requests for as long as the list is."""
+        if not self.least <= count <= self.most:
             raise InvalidRequest(
-                f"{field} has {len(found):,} items: {self.least} to {self.most:,} are allowed", detail={"field": field}
+                f"{field} has {count:,} items: {self.least} to {self.most:,} are allowed", detail={"field": field}
             )
+
+    def _distinct(self, field: str, found: list[Any]) -> list[Any]:
         if self.is_set and len(set(found)) < len(found):
             raise InvalidRequest.of(field, found, "each must be there once")
         return found

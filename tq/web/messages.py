@@ -17,6 +17,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 
+from tq import limits
 from tq.client.plain import plain
 
 PROTOSET: Final = Path(__file__).with_name("tq.protoset")
@@ -45,6 +46,9 @@ def document(message: Message) -> dict[str, Any]:
             found[field.name] = dict(value)
         elif isinstance(value, (str, int, float)):
             found[field.name] = value
+        elif len(value) > limits.BATCH_TASKS_MAX:
+            # No list may be this long. ``Many`` rejects it by its length, so the items are not converted.
+            found[field.name] = [None] * len(value)
         else:
             found[field.name] = [document(item) if isinstance(item, Message) else item for item in value]
     return found

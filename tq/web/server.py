@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import os
 import socket
-import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import anyio
@@ -19,22 +17,22 @@ import attrs
 import structlog
 import uvicorn
 from starlette.applications import Starlette
-from starlette.datastructures import Headers
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Match
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from tq import saved
 from tq.client.asynchronous import AsyncClient
 from tq.dial.access import Key
 from tq.errors import ConfigError
 from tq.protocol.messages import FOR
 from tq.uploads import Uploads
 from tq.web.api import Api, crashed, not_served, refused
+from tq.web.certificates import tls
 from tq.web.clients import Clients, New
 from tq.web.door import KEPT_S, new_protocol
 from tq.web.guard import Guard
@@ -140,6 +138,7 @@ def new_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
     app = Starlette(
         lifespan=life, exception_handlers={HTTPException: missing, Exception: broken},
         middleware=[
+            Middleware(NoStore),
             Middleware(
                 CORSMiddleware, allow_origins=settings.origins, allow_methods=METHODS, allow_headers=["*"], expose_headers=["Retry-After"]
             ),
@@ -148,6 +147,24 @@ def new_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
     )  # fmt: skip
     app.router.redirect_slashes = False  # it knows nothing of a prefix
     return app
+
+
+class NoStore:
+    """Middleware that forbids caching of every response that does not set ``Cache-Control`` itself.
+
+    A shared cache cannot tell that a response to a request with a login cookie is private.
+    """
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_header(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).setdefault("Cache-Control", "no-store")
+            await send(message)
+
+        await self._app(scope, receive, send_with_header)
 
 
 class Below:
@@ -259,36 +276,6 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
     structlog.get_logger("tq.web").info("serves", port=port, grpc=settings.grpc and settings.grpc[0])
     anyio.run(serve)
     return 0
-
-
-def tls(cert_file: str, key_file: str) -> ssl.SSLContext:
-    """It looks at the files when somebody connects: who comes after that sees a new certificate. Raises ConfigError."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-
-    def times() -> list[int]:
-        return [Path(file).stat().st_mtime_ns for file in (cert_file, key_file)]
-
-    def load() -> list[int]:
-        found = times()
-        with saved.as_pem(cert_file) as cert, saved.as_pem(key_file) as key:
-            context.load_cert_chain(cert, key, lambda: "")  # else OpenSSL asks at the terminal for a passphrase
-        return found
-
-    try:
-        known = load()
-    except OSError as error:  # also ssl.SSLError
-        raise ConfigError(f"{cert_file} and {key_file} cannot be used for HTTPS: {error}") from error
-
-    def look(*_connection: object) -> None:
-        nonlocal known
-        try:
-            if times() != known:
-                known = load()
-        except OSError as error:  # perhaps only one of them is new yet
-            structlog.get_logger("tq.web").warning("goes on with the certificate that it had", why=str(error))
-
-    context.sni_callback = look
-    return context
 
 
 def _grpc_server(

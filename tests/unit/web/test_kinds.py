@@ -65,3 +65,9 @@ def test_of_an_address(kind: Kind, texts: list[str], found: Any) -> None:
 def test_refused_in_an_address(kind: Kind, texts: list[str]) -> None:
     with pytest.raises(InvalidRequest):
         kind.parse("x", texts)
+
+
+def test_a_list_is_counted_before_its_items_are_read() -> None:
+    with pytest.raises(InvalidRequest) as raised:
+        Many(Whole(), 0, 2).read("numbers", ["x"] * 3)
+    assert raised.value.detail["field"] == "numbers"

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message_factory import GetMessageClass
 
 from tests.unit.web.protoset import METHODS, SOURCE, compiled, completed, said, taken, type_of
+from tq.errors import InvalidRequest
+from tq.limits import BATCH_TASKS_MAX
 from tq.web import messages
-from tq.web.grpc_server import operation_of
+from tq.web.grpc_server import operation_of, read
 from tq.web.kinds import Base64, Flag, Line, Many, Maybe, Number, Whole
 from tq.web.routes import OPERATIONS
 
@@ -47,3 +50,15 @@ def test_what_is_missing_is_added_with_the_next_number() -> None:
     assert types == ["optional string", "optional uint32", "optional double", "optional bool", "repeated string"]
     types = [type_of(hint) for hint in (str, str | None, float | None, tuple[int, ...])]
     assert types == ["string", "optional string", "optional double", "repeated uint32"]
+
+
+def test_the_items_of_a_list_that_is_too_long_are_not_converted() -> None:
+    method = next(
+        method
+        for method in METHODS
+        if operation_of(method.name).name == "submit_tasks" and "tasks" in method.input_type.fields_by_name
+    )
+    request = GetMessageClass(method.input_type)(tasks=[{"type": "t"}] * (BATCH_TASKS_MAX + 1))
+    assert not any(messages.document(request)["tasks"])
+    with pytest.raises(InvalidRequest, match="1,001"):
+        read(operation_of(method.name), request)

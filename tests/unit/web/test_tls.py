@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from pathlib import Path
 
@@ -10,7 +11,8 @@ import pytest
 
 from tests.certificates import Signer
 from tq.errors import ConfigError
-from tq.web.server import tls
+from tq.web.certificates import tls
+from tq.web.grpc_server import _credentials
 
 
 def shown(server: ssl.SSLContext, signer: Signer) -> str:
@@ -60,3 +62,31 @@ def test_what_cannot_be_used_is_told(tmp_path: Path) -> None:
         tls(cert, str(tmp_path / "missing.key"))
     with pytest.raises(ConfigError, match="cannot be used for HTTPS"):
         tls(key, cert)
+
+
+def test_the_previous_certificate_is_served_until_both_files_are_renewed(tmp_path: Path) -> None:
+    signer = Signer(tmp_path)
+    (cert, key), (new_cert, new_key) = signer.pair("old"), signer.pair("new")
+    server = tls(cert, key)
+    os.replace(new_cert, cert)
+    assert [shown(server, signer) for _ in range(3)] == ["old"] * 3
+    os.replace(new_key, key)
+    assert shown(server, signer) == "new"
+
+
+def test_a_renewal_with_the_same_modification_time_is_noticed(tmp_path: Path) -> None:
+    signer = Signer(tmp_path)
+    old, new = signer.pair("old"), signer.pair("new")
+    for file in (*old, *new):
+        os.utime(file, ns=(0, 0))
+    server = tls(*old)
+    for source, target in zip(new, old, strict=True):
+        os.replace(source, target)
+    assert shown(server, signer) == "new"
+
+
+def test_grpc_rejects_the_key_of_another_certificate(tmp_path: Path) -> None:
+    signer = Signer(tmp_path)
+    (cert, _), (_, key) = signer.pair("one"), signer.pair("other")
+    with pytest.raises(ConfigError, match=re.escape(key)):
+        _credentials(cert, key)

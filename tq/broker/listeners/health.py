@@ -21,6 +21,7 @@ import h11
 import trio
 
 from tq import limits
+from tq.auth.api_keys import bearer
 from tq.auth.permissions import ALL_QUEUES, Queues
 from tq.broker.listeners.tls import ClientTls
 from tq.broker.listeners.transport import SocketTransport
@@ -188,9 +189,8 @@ def _answer(request: h11.Request, pages: Pages) -> Answer | Generator[None, None
 
 def _key(request: h11.Request) -> str | None:
     for name, value in request.headers:
-        scheme, _, key = value.partition(b" ")
-        if name == b"authorization" and scheme.lower() == b"bearer":
-            return bytes(key).decode("latin-1").strip()
+        if name == b"authorization" and (key := bearer(bytes(value))) is not None:
+            return key
     return None
 
 

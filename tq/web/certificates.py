@@ -1,0 +1,59 @@
+"""TLS certificates of ``tq web``, reloaded when their files change."""
+
+from __future__ import annotations
+
+import os
+import ssl
+
+import structlog
+
+from tq import saved
+from tq.errors import ConfigError
+
+
+def load(cert_file: str, key_file: str, purpose: str = "HTTPS") -> ssl.SSLContext:
+    """Return a new server context. Raises ConfigError if the files are unreadable, invalid or do not match."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        with saved.as_pem(cert_file) as cert, saved.as_pem(key_file) as key:
+            context.load_cert_chain(cert, key, lambda: "")  # Otherwise OpenSSL prompts for a passphrase.
+    except OSError as error:  # This includes ssl.SSLError.
+        raise ConfigError(
+            f"{cert_file} and {key_file} cannot be used for {purpose}: {error}. "
+            "Provide a certificate and its unencrypted private key, both in PEM format."
+        ) from error
+    return context
+
+
+def tls(cert_file: str, key_file: str) -> ssl.SSLContext:
+    """Return a server context that presents the newest usable certificate in each handshake. Raises ConfigError.
+
+    A renewal is loaded into a new context, because a failed load leaves a context without a usable key.
+    """
+    seen = _versions(cert_file, key_file)
+    first = current = load(cert_file, key_file)
+
+    def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
+        nonlocal seen, current
+        if (versions := _versions(cert_file, key_file)) != seen:
+            seen = versions
+            try:
+                current = load(cert_file, key_file)
+            except ConfigError as error:  # During a renewal, one file may be replaced before the other.
+                structlog.get_logger("tq.web").warning("keeping the previous certificate", why=error.message)
+        connection.context = current
+
+    first.sni_callback = choose  # OpenSSL also calls this for clients that send no server name.
+    return first
+
+
+def _versions(*files: str) -> list[tuple[int, int, int] | None]:
+    """Return values that change when a file is rewritten, replaced, relinked or given other permissions."""
+    found: list[tuple[int, int, int] | None] = []
+    for file in files:
+        try:
+            stat = os.stat(file)
+            found.append((stat.st_ino, stat.st_ctime_ns, stat.st_size))
+        except OSError:
+            found.append(None)  # ``load`` reports the error.
+    return found
