@@ -155,6 +155,9 @@ def _pipe(client: Any, now: Callable[[], float]) -> Head:
     except BrokenPipeError:
         close_output()
         fail("the program that reads the backup has stopped, so the backup is incomplete")
+    except OSError as error:
+        close_output()
+        fail(f"cannot write the backup to standard output: {error.strerror}. The backup is incomplete.")
 
 
 # ---- where it comes from -----------------------------------------------------------------------------------
