@@ -6,6 +6,8 @@ it says how many tasks it will be, and asks; the job then touches nothing that c
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Annotated, Any
 
 import typer
@@ -29,9 +31,12 @@ from tq.cli.changes import changes
 from tq.cli.filters import NOTHING_GIVEN, Given, filtered
 from tq.cli.out import echo, say
 from tq.cli.tasks import LIST_COLUMNS, LIST_SHOWN
-from tq.errors import TqError
+from tq.errors import NotFound, PermissionDenied, TqError
+from tq.words import PURGED
 
 PAST = {"retry": "retried", "purge": "purged", "cancel": "cancelled"}
+MEMBERS_PAGE = 1_000
+MEMBERS_COUNTED_MAX = 10_000
 
 
 AsOf = Annotated[
@@ -129,9 +134,23 @@ class Bulk:
         if dry_run:
             self.show_ids(ids)
             return
-        if self.verb == "purge":
-            confirm(self.context, yes, f"Purge {tasks(len(ids))}?")
+        if self.verb == "purge" and not yes:
+            confirm(self.context, yes, f"Purge {self._describe(ids)}?")
         self.work_ids(ids)
+
+    def _describe(self, ids: list[str]) -> str:
+        """Describe the tasks that these ids stand for. The id of a group stands for all tasks in it."""
+        groups = []
+        for id in ids:
+            try:
+                if self.client.get(id, parts=0).members is not None:
+                    groups.append(id)
+            except NotFound:
+                continue  # The change itself reports unknown ids.
+            except PermissionDenied:  # The API key may change tasks, but not read them.
+                return f"{tasks(len(ids))} or groups, including all members of each group"
+        others = [tasks(len(ids) - len(groups))] if len(ids) > len(groups) else []
+        return " and ".join([*others, *([_with_members(self.client, groups)] if groups else [])])
 
     def work_ids(self, ids: list[str]) -> None:
         """Do it to each of these, and say what became of them."""
@@ -154,13 +173,19 @@ class Bulk:
 
     def show_ids(self, ids: list[str]) -> None:
         """What a change by ids would touch."""
-        rows = []
+        rows, groups = [], []
         for id in ids:
             try:
-                rows.append(show.plain(self.client.get(id, parts=0)))
+                info = self.client.get(id, parts=0)
             except TqError as error:
                 rows.append({"id": id, "state": error.message})
+                continue
+            rows.append(show.plain(info))
+            if info.members is not None:
+                groups.append(id)
         show.rows(self.world, self.output, rows, LIST_COLUMNS, LIST_SHOWN)
+        if groups:
+            say(f"the {self.verb} would apply to {_with_members(self.client, groups)}")
         say("nothing was done")
 
     def _show_what(self, given: Given, fields: dict[str, Any], limit: int | None) -> None:
@@ -210,6 +235,27 @@ class Bulk:
 
     def document(self, job: Any) -> Any:
         return show.plain(job)
+
+
+def _with_members(client: Any, groups: list[str]) -> str:
+    """Describe groups by the number of tasks in them, including the tasks of nested groups."""
+    count = sum(1 for _ in islice(_members(client, groups, set()), MEMBERS_COUNTED_MAX))
+    many = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{count:,} member task{'' if count == 1 else 's'}"
+    return f"{len(groups):,} group{'' if len(groups) == 1 else 's'} with {many}"
+
+
+def _members(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
+    for group in groups:
+        cursor = None
+        while True:
+            page = client.group_members(group, parts=0, limit=MEMBERS_PAGE, cursor=cursor)
+            for info in page.tasks:
+                if info.id not in seen and info.state != PURGED:
+                    seen.add(info.id)
+                    yield from [info.id] if info.members is None else _members(client, [info.id], seen)
+            cursor = page.cursor
+            if cursor is None:
+                break
 
 
 def _undone(found: Any) -> str:

@@ -9,8 +9,8 @@ import attrs
 import pytest
 
 from tests.unit.cli.fake import AS_OF, ID, JOB, NOW, FakeClient, run, task
-from tq.client.models import Changed, DryRun, Job
-from tq.errors import InvalidState
+from tq.client.models import Changed, DryRun, Job, Page
+from tq.errors import InvalidState, PermissionDenied
 
 OTHER = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91"
 
@@ -193,7 +193,7 @@ def test_ctrl_c_at_the_question_does_nothing() -> None:
     result = run(client, "purge", ID, interactive=True, text="")  # the end of the input is taken for it
     assert result.exit_code == 130
     assert result.stderr.endswith("\ntq: nothing was done\n")
-    assert client.asked == []
+    assert [verb for verb, *_ in client.asked] == ["get"]
 
 
 def test_retry_alone() -> None:
@@ -202,3 +202,29 @@ def test_retry_alone() -> None:
     assert client.asked[-1][2] == {"delay": 0.0, "alone": True}
     result = run(client, "retry", "--state", "dead", "--alone", "--yes")
     assert (result.exit_code, "goes with ids" in result.stderr) == (2, True)
+
+
+def with_nested_group() -> FakeClient:
+    """Return a client for which ID is a group of 2 tasks and a group of 40 tasks, and OTHER is a task."""
+    members = {
+        ID: [task(id="a"), task(id="b"), task(id="c", state="purged"), task(id="inner", members={"total": 40})],
+        "inner": [task(id=str(number)) for number in range(40)],
+    }
+    return FakeClient(
+        get=lambda id, **_: task(id=id, members={"total": 4} if id == ID else None),
+        group_members=lambda id, **_: Page(members[id], None),
+    )
+
+
+def test_purging_a_group_states_how_many_tasks_are_in_it() -> None:
+    assert "1 task and 1 group with 42 member tasks" in run(with_nested_group(), "purge", ID, OTHER).stderr
+
+
+@pytest.mark.parametrize("verb", ["purge", "retry", "cancel"])
+def test_a_dry_run_for_a_group_states_how_many_tasks_are_in_it(verb: str) -> None:
+    assert "42 member tasks" in run(with_nested_group(), verb, ID, "--dry-run").stderr
+
+
+def test_a_key_that_may_not_read_can_still_confirm_a_purge() -> None:
+    client = FakeClient(get=PermissionDenied("no"))
+    assert run(client, "purge", ID, interactive=True, text="y\n").exit_code == 0
