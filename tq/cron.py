@@ -20,10 +20,10 @@ half an hour); croniter (runs 02:30 twice on the day of 25 hours, and has no typ
 
 from __future__ import annotations
 
-import difflib
 import re
 from datetime import datetime, timedelta
 from functools import cache, lru_cache
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
 from tq.errors import InvalidRequest
@@ -59,6 +59,8 @@ _SIZES: Final = {
 _FROM_ONE: Final = ("day of the month", "month")
 _STEP: Final = re.compile(r"(?:\*|(\d+)(?:-(\d+))?)/(\d+)")
 _UNITS: Final = {"ms": 1, "s": SECOND_MS, "m": 60 * SECOND_MS, "h": 3_600 * SECOND_MS, "d": DAY_MS}
+_REGIONS: Final = ("Africa/", "America/", "Asia/", "Atlantic/", "Australia/", "Europe/", "Indian/", "Pacific/")
+_CITY_CHARS_MIN: Final = 6
 _PART: Final = re.compile(r"(\d+)(ms|s|m|h|d)")
 
 
@@ -257,10 +259,36 @@ def _names() -> tuple[str, ...]:
 @cache
 def _zone(name: str) -> ZoneInfo:
     if name not in _names():
-        near = difflib.get_close_matches(name, _names(), 1) or [one for one in _names() if one.lower() == name.lower()]
-        hint = f": did you mean {near[0]!r}?" if near else ', as "Europe/Berlin" or "UTC"'
+        meant = _meant_zone(name)
+        hint = f": did you mean {meant!r}?" if meant else ' of the IANA database, such as "Europe/Berlin" or "UTC"'
         raise InvalidRequest.of("tz", name, f"must be a time zone{hint}")
     from zoneinfo import ZoneInfo
 
     with _tzdata().joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return ZoneInfo.from_file(file, key=name)
+
+
+def _meant_zone(name: str) -> str | None:
+    """Return the only zone of which ``name`` is a misspelling, or None.
+
+    A name that merely looks similar is usually another place or offset (PST and MST, Mumbai and Dubai), and a schedule
+    in that zone would run at the wrong hour. Only the case, the region or one slip in a long city name may differ.
+    """
+    typed = name.strip().lower().replace(" ", "_")
+    found = [zone for zone in _names() if zone.lower() == typed]
+    found = found or [zone for zone in _names() if zone.startswith(_REGIONS) and _is_misspelling(typed, zone.lower())]
+    return found[0] if len(found) == 1 else None
+
+
+def _is_misspelling(typed: str, zone: str) -> bool:
+    city = zone.rpartition("/")[2]
+    if typed == city:
+        return True
+    if len(city) < _CITY_CHARS_MIN or abs(len(typed) - len(zone)) > 1:
+        return False
+    # A replaced letter does not count, because it often spells another city: Lublin and Dublin.
+    return any(
+        typed == zone[:at] + slip + zone[at + 2 :]
+        for at, (first, second) in enumerate(pairwise(zone))
+        for slip in (first, second, second + first, first * 2 + second, first + second * 2)
+    )

@@ -166,3 +166,20 @@ def test_a_window_that_no_run_falls_into() -> None:
         assert "none of its times" in (fault_of(expression, "UTC", noon, evening) or "")
     assert fault_of("@every 5h", "UTC", noon, evening) is None
     assert fault_of("@daily", "UTC", None, ms(1970, 1, 2)) is None, "it is over, and was right"
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("utc", "UTC"),
+        ("Berlin", "Europe/Berlin"),
+        ("america/new york", "America/New_York"),
+        ("Europe/Lodnon", "Europe/London"),
+        ("Asia/Shanghaii", "Asia/Shanghai"),
+        *[(typed, None) for typed in ("PST", "AEST", "GMT+2", "UTC+1", "Etc/GMT+15", "Europe/Lublin", "Asia/Bali")],
+    ],
+)
+def test_a_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None) -> None:
+    with pytest.raises(InvalidRequest) as raised:
+        times("@daily", typed)
+    assert raised.value.message.partition("did you mean ")[2] == (f"{meant!r}?" if meant else "")
