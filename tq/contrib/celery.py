@@ -80,7 +80,8 @@ _CANVAS: Final = frozenset({"Signature", "chain", "chord", "chunks", "group"})
 
 _INSTEAD: Final = {
     "link": "use a chain: task.s(...) | next.s()", "shared_task": "use @app.task", "rate_limit": "use tq queues set QUEUE --rate",
-    "base": "use worker middleware", "control": "use tq workers and tq list", "link_error": "use task.s(...).on_error(handler.si(...))",
+    "base": "use worker middleware", "control": "use tq workers and tq list",
+    "link_error": "call .on_error(handler.si(...)) on the signature, chain, group or chord",
     "conf": "give Celery(...) what it takes; instead of task_always_eager use tq.testing.inline(app)",
     "apply": "call it as a function, or use tq.testing.inline(app)", "autodiscover_tasks": "name the modules to tq worker",
 }  # fmt: skip
@@ -359,7 +360,7 @@ class CeleryTask(Shaped, Shared):
 
     def with_options(self, options: Mapping[str, Any]) -> BoundTask[..., Any]:
         """The task of the App, with options as of ``apply_async``."""
-        return self.tq.options(**_submit_options(options, self.app.priority_step)) if options else self.tq
+        return self.tq.options(**submit_options(options, self.app.priority_step)) if options else self.tq
 
     # ---- in a handler --------------------------------------------------------------------------------
 
@@ -564,7 +565,8 @@ def _settings(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
     return settings
 
 
-def _submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
+def submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
+    """Translate options of ``apply_async`` to those of tq. Raises Unsupported for an option that tq lacks."""
     left = {name: value for name, value in options.items() if value is not None}
     settings = _common(left, priority_step)
     for theirs, ours in (

@@ -21,7 +21,7 @@ from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow, spread
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted, TaskInfo
-from tq.contrib.celery import AsyncResult, Shaped
+from tq.contrib.celery import AsyncResult, Shaped, submit_options
 from tq.contrib.celery_errors import as_raised
 from tq.errors import InvalidRequest, RemoteError, Unsupported, WaitTimeout
 
@@ -76,11 +76,13 @@ class Canvas(Shaped):
     def apply_async(
         self, args: Iterable[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> Any:
-        """Submit it. Raises Unsupported for more arguments, and for options: give them to the signatures."""
-        if options:
+        """Submit the canvas. Raises Unsupported for arguments and options, which belong on its signatures."""
+        names = [name for name, value in options.items() if value is not None]
+        if names:
+            submit_options(options, priority_step=0)  # Do not advise an option that signatures reject too.
             raise Unsupported(
-                f"{type(self).__name__} takes no {' and no '.join(options)}: give that to its signatures, as "
-                f"task.s(...).set({next(iter(options))}=...)"
+                f"a {type(self).__name__} does not accept {' or '.join(names)}. Set options on its signatures: "
+                f"task.s(...).set({', '.join(f'{name}=...' for name in names)})"
             )
         if tuple(args or ()) or kwargs:
             raise Unsupported(
@@ -181,7 +183,9 @@ class chord(Canvas):
         return self.body.flow(self.header.flow(before))
 
     def __call__(self, body: Canvas | None = None) -> Any:
-        return chord(self.header, body or self.body).apply_async()
+        whole = chord(self.header, body or self.body)
+        whole.errbacks = self.errbacks
+        return whole.apply_async()
 
 
 def each(task: CeleryTask, items: Iterable[Any]) -> group:

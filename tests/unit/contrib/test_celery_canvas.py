@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
@@ -145,3 +146,19 @@ def test_what_is_refused() -> None:
         group(add.s(1, 1)).apply_async(countdown=60)
     with pytest.raises(Unsupported, match="use a chain"):
         add.s(1, 1).link(add.s(1))
+
+
+@pytest.mark.parametrize("option", ["link_error", "link", "routing_key", "serializer"])
+def test_a_canvas_does_not_advise_an_option_that_signatures_reject(option: str) -> None:
+    with pytest.raises(Unsupported) as of_signature:
+        add.s(1, 1).apply_async(**{option: "x"})
+    with pytest.raises(Unsupported) as of_chain:
+        (add.s(1, 1) | add.s(1)).apply_async(**{option: "x"})
+    assert of_chain.value.message == of_signature.value.message
+
+
+@pytest.mark.parametrize("make", [chain, group, lambda first, second: chord([first], second)])
+def test_the_errback_of_a_canvas_runs(broker: MemoryBroker, make: Callable[..., Any]) -> None:
+    make(fail.si(1), add.si(1, 1)).on_error(xsum.si([1, 2]))()
+    broker.run_until_idle()
+    assert [info.state for info in broker.client.list().tasks if info.type.endswith("xsum")] == ["completed"]
