@@ -27,7 +27,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tq.client.asynchronous import AsyncClient
-from tq.dial.access import Key
+from tq.dial.access import Key, Pins
 from tq.errors import ConfigError
 from tq.protocol.messages import FOR
 from tq.uploads import Uploads
@@ -88,12 +88,15 @@ class Settings:
 
 
 def new_clients(settings: Settings) -> New:
+    pins: Pins = {}  # Shared, so that all callers stay with one cluster.
+
     def new(key: str | None, address: str) -> AsyncClient:
         return AsyncClient(
             settings.brokers,
             api_key=settings.visitor_key if key is None else key,
             ca_file=settings.ca_file,
             insecure=settings.insecure,
+            pins=pins,
             reach=REACH_S,
             timeout=TIMEOUT_S,
             name=f"tq-web/{os.getpid()}{address and FOR + address}",
