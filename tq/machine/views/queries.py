@@ -99,8 +99,8 @@ def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
     if first is not None and (state_of(txn, first) is not None or purged_content(txn, first) is not None):
         return first
     prefix = keys.unique_prefix(keys.hashed(spec.unique[0]))
-    row = txn.first(Table.KEYS, prefix, keys.after(prefix))
-    return None if row is None else row[0][len(prefix) :]
+    held = txn.scan(Table.KEYS, prefix, keys.after(prefix), 1)
+    return held[0][0][len(prefix) :] if held else None
 
 
 def id_of_spec(spec: bytes) -> bytes:
