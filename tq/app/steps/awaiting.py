@@ -22,6 +22,7 @@ from tq.app.steps.submits import handle_of, own_ids, remember_undos, submitting,
 from tq.app.values.listing import Results, distinct
 from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes
+from tq.client.kept import outbox_here
 from tq.errors import (
     InvalidState,
     NotFound,
@@ -63,6 +64,11 @@ async def aresult(flow: Workflow[Any], timeout: float | None) -> Any:
 
 
 def _result_of_flow(flow: Workflow[Any], timeout: float | None) -> Acts[Any]:
+    if outbox_here() is not None:
+        raise InvalidState(
+            f"cannot submit {flow.name} and wait for it inside a transaction with an outbox, because it starts only "
+            "after the commit. Call submit() here, and wait for the handle after the relay has delivered the task."
+        )
     context = waiting_context("waiting for a task")
     if context is None:
         handle = yield Act(flow.submit, flow.asubmit)

@@ -1,8 +1,11 @@
-"""What a function submits: a later run of it submits that again neither.
+"""Submissions from a durable task, which a replay must not duplicate.
 
-Theory. Once the task remembers anything, what is submitted has ids that are made of what it is known by. So a run that
-does not know whether it was submitted submits it again, which changes nothing. Before that nobody knows whether the
-function will ever have a step: it is submitted as anywhere, and noted, and the first step has the notes remembered.
+Once a task has a step history, the IDs of the tasks it submits are derived from the call. A replay that does not know
+whether the call succeeded submits again, and the brokers deduplicate it. Before the first step, tq cannot know whether
+the task is durable. Such a submission gets random IDs, which the first step stores.
+
+A submission to an outbox can still be rolled back, so the history never proves that it took effect. Every replay writes
+the row again with the same IDs.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
-from tq import steps
+from tq import limits, steps
 from tq.app.asking import Request, Requests
 from tq.app.options import Undo
 from tq.app.steps.acts import Act, Acts, arun, asking, run, settling
@@ -23,6 +26,7 @@ from tq.app.steps.keys import digest, group_key, many_key, submit_key, task_key
 from tq.app.steps.noted import note
 from tq.app.workflows.nodes import LISTS, Gathered, Node, Role
 from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.kept import all_or_nothing, awaiting, outbox_here
 from tq.client.models import Submitted
 from tq.client.specs import After, TaskSpec
 from tq.errors import BatchRefused, Conflict, InvalidRequest, InvalidState, NotFound
@@ -56,17 +60,29 @@ def _submitted(flow: Workflow[Any], by: Running | None) -> Acts[Any]:
     if context.memory is None and not any(map(_undo_of, flow.nodes)):
         ids, keys = flow.new_ids(), list[bytes]()
         handle = yield _sending(flow, ids, by, keys)
-        note(context, (flow.name, submit_key(keys), _named(flow, handle, ids)))
+        note(context, (flow.name, submit_key(keys), _named(flow, handle, ids) + _random_member_ids(flow, ids)))
         return handle
     one = Operation(context, flow.name, submit_key(task_keys(flow)))
     yield from goes_on(one)
     is_known = one.is_known(is_step=False)
     remember_undos(one, flow, is_known=is_known)
+    if outbox_here() is not None:
+        yield settling(one.memory)
+        one.memory.check_open()
+        return (yield _sending(flow, _stored_ids(one, flow) if is_known else _ids(one, flow), by))
     return handle_of(one, flow) if is_known else (yield from submitting(one, flow, by))
 
 
 def _sending(flow: Workflow[Any], *args: Any) -> Act:
-    return Act(partial(flow.submit_as, *args), partial(flow.asubmit_as, *args))
+    def send() -> Any:
+        with all_or_nothing():
+            return flow.submit_as(*args)
+
+    async def asend() -> Any:
+        with all_or_nothing():
+            return await flow.asubmit_as(*args)
+
+    return Act(send, partial(awaiting, asend))
 
 
 def submitting(
@@ -142,14 +158,34 @@ def _undo_of(node: Node | Gathered) -> Undo | None:
 
 
 def handle_of(one: Operation, flow: Workflow[Any]) -> Any:
-    """Its handle. The last one may be another task, which was there with the same unique key; the others are not named
-    if it was awaited."""
+    """Return the handle of a workflow that an earlier run submitted."""
+    return flow.known_as(_stored_ids(one, flow))
+
+
+def _stored_ids(one: Operation, flow: Workflow[Any]) -> list[str]:
+    """Return the IDs that an earlier run used.
+
+    The first stored ID is that of the last node, or of an existing task with the same unique key. IDs that are not
+    stored are derived.
+    """
     ids = _ids(one, flow)
-    last, *others = map(to_text, one.ids)
-    for number, id in zip(_others(flow), others, strict=False):
-        ids[number] = id
-    ids[flow.last] = last
-    return flow.known_as(ids)
+    for number, id in zip([flow.last, *_others(flow), *_members(flow)], one.ids, strict=False):
+        ids[number] = to_text(id)
+    return ids
+
+
+def _random_member_ids(flow: Workflow[Any], ids: list[str]) -> list[bytes]:
+    """Return the IDs of group members that a replay needs in order to write the same outbox row.
+
+    A workflow of several rows would not fit into the history. Its repeated rows are rejected and reported instead.
+    """
+    if outbox_here() is None or len(ids) > limits.BATCH_TASKS_MAX:
+        return []
+    return [to_bytes("id", ids[number]) for number in _members(flow)]
+
+
+def _members(flow: Workflow[Any]) -> list[int]:
+    return [number for number, node in enumerate(flow.nodes) if node.role is Role.MEMBER]
 
 
 def own_ids(one: Operation, flow: Workflow[Any]) -> list[bytes]:
@@ -212,12 +248,17 @@ def _submitted_many(app: App, specs: list[TaskSpec], atomic: bool) -> Acts[list[
         return done
     one = Operation(context, specs[0].type, _key_of_many(specs))
     yield from goes_on(one)
-    if one.is_known(is_step=False):
+    is_known, has_outbox = one.is_known(is_step=False), outbox_here() is not None
+    if is_known and not has_outbox:
         return [Submitted(id, "", None) for id in one.ids]
     given = {spec.id for spec in specs}
-    specs = [spec if spec.id else attrs.evolve(spec, id=_id(one, number)) for number, spec in enumerate(specs)]
+    ids = map(to_text, one.ids) if is_known else (_id(one, number) for number in range(len(specs)))
+    specs = [spec if spec.id else attrs.evolve(spec, id=id) for spec, id in zip(specs, ids, strict=True)]
     yield settling(one.memory)
     one.memory.check_open()
+    if has_outbox:
+        done = yield asking(app, "submit_many", specs, atomic=atomic)
+        return done
     try:
         done = yield asking(app, "submit_many", specs, atomic=atomic)
     except BatchRefused as error:

@@ -16,6 +16,7 @@ from tq.app.steps.keys import group_key, task_key
 from tq.app.workflows.nodes import Gathered, Node, Nodes, Role
 from tq.client.group_verbs import GroupSpec
 from tq.client.ids import to_bytes, to_text
+from tq.client.kept import outbox_here
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
 from tq.client.submits import to_blame
@@ -66,7 +67,8 @@ def submitting(
             found = yield from part.submitting(by if own in part.groups else None)
         except (TqError, Stopped) as error:
             if is_in is None:
-                if done or isinstance(error, Stopped):
+                # In an outbox, ``all_or_nothing`` discards the earlier parts.
+                if (done or isinstance(error, Stopped)) and outbox_here() is None:
                     yield from _take_back(nodes, ids, {*range(len(done) + len(part)), *made, *part.groups} - {own})
                 raise
             new = [ids[number] for number in part.groups if number not in made]
