@@ -26,7 +26,7 @@ from tq.client.values import cleaned, for_people, pairs, text, texts, to_ms, who
 from tq.client.verbs import Verbs
 from tq.dial.access import Access, Key, Pins
 from tq.errors import Backpressure, TqError
-from tq.protocol.addresses import Addresses
+from tq.protocol.addresses import Address, Addresses
 from tq.protocol.event_filter import Only
 from tq.world import Clock, Random, RealRandom
 
@@ -97,6 +97,8 @@ class ClientBase(Bound):
         self._chain = chain if chain.sees_requests else None
         self._verbs = Verbs(self._core, self._clock, self._random, to_ms("timeout", timeout), chain)
         self._verbs.who = cleaned(user())
+        if brokers is not None or os.environ.get("TQ_BROKERS"):
+            self._verbs.destination = tuple(self._access.addresses)
         self._begin()
 
     def once(self, key: str) -> Self:
@@ -130,6 +132,11 @@ class ClientBase(Bound):
         """Of the cluster this client last spoke to."""
         raw = self._core.cluster_id
         return None if raw is None else to_text(raw)
+
+    @property
+    def known_addresses(self) -> list[Address]:
+        """The ``(host, port)`` pairs that this client was given, followed by those that its cluster has advertised."""
+        return [*self._access.addresses, *self._access.pin.members]
 
     def _session(
         self,

@@ -57,7 +57,7 @@ def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[
     def call(self: Runs[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
         steps = of(self._verbs, *args, **kwargs)
         if may_be_kept and (outbox := outbox_here()) is not None:
-            steps = keeping(steps, outbox)
+            steps = keeping(steps, outbox, self._verbs)
         if self._chain is not None:
             steps = self._chain.around(name, steps)
         result: T = self._run(steps)
