@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, runtime_checkable
 
 import attrs
 
@@ -61,6 +61,13 @@ class Outbox(Protocol):
     def write(self, kept: list[Kept]) -> Awaitable[None] | None:
         """Add the requests to the current transaction. If an awaitable is returned, the caller must await it."""
         ...
+
+
+@runtime_checkable
+class CommitHooks(Protocol):
+    """An outbox whose framework reports the commit."""
+
+    def on_commit(self, action: Callable[[], object]) -> None: ...
 
 
 @attrs.define
@@ -111,7 +118,7 @@ def can_await() -> bool:
     return _LATER.get() is not None
 
 
-def keeping(steps: Verb[T], outbox: Outbox, verbs: object = None) -> Verb[T]:
+def keeping(steps: Verb[T], outbox: Outbox, verbs: object) -> Verb[T]:
     """Run one of the ``SUBMITS`` methods of ``verbs`` against ``outbox`` instead of a broker.
 
     Raises:

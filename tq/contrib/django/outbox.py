@@ -57,8 +57,8 @@ class TransactionOutbox:
         reachable = self.locate()
         return reachable.run(partial(_insert, reachable.connection, rows_of(kept)))
 
-    def on_commit(self, action: Callable[[], None]) -> None:
-        """Call ``action`` after the commit. Django logs its errors."""
+    def on_commit(self, action: Callable[[], object]) -> None:
+        """Call ``action`` after the commit. Django logs its errors by function name, which a ``partial`` lacks."""
         reachable = self.locate()
         reachable.run_blocking(lambda: reachable.connection.on_commit(lambda: action(), robust=True))
 

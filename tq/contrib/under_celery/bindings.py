@@ -46,8 +46,18 @@ class Bindings:
         self._client = client
         self._clock = SteadyClock()
         self._known: dict[str, Exchange] = {}
+        self._unsaved: dict[tuple[str, Binding], None] = {}  # Declared in an outbox while no broker was reachable.
 
     def add(self, exchange: str, binding: Binding) -> None:
+        """Store a binding. In an outbox, a direct binding is kept in this process until a broker is reachable."""
+        try:
+            self._save(exchange, binding)
+        except BrokerUnavailable:
+            if outbox_here() is None or binding[1] is not None:
+                raise
+            self._unsaved[exchange, binding] = None
+
+    def _save(self, exchange: str, binding: Binding) -> None:
         if binding != (exchange, None, exchange) and binding not in self._read(exchange).rows:
             text = json.dumps(binding)
             (number,) = self._client.change_notes(
@@ -57,7 +67,8 @@ class Bindings:
             del self._known[exchange]
 
     def remove(self, exchange: str, binding: Binding) -> None:
-        """If it is there."""
+        """Remove a binding if it exists."""
+        self._unsaved.pop((exchange, binding), None)
         number = self._read(exchange).rows.get(binding)
         if number is not None:
             self._client.change_notes([("remove", _key(exchange, number), None, 0)])
@@ -74,20 +85,23 @@ class Bindings:
         return self._read(exchange).is_fanout
 
     def queues(self, exchange: str, routing_key: str) -> list[str]:
-        """Where such a message goes. A queue that is named as its exchange and its key is bound without a word: so it
-        is known for an outbox, too, while no broker can be asked."""
+        """Return the queues that receive a message.
+
+        A queue named like both its exchange and its routing key is bound implicitly. An outbox must work without a
+        broker, so it falls back to that rule and to the bindings that this process last read or declared.
+        """
         try:
-            known = self._read(exchange)
+            for unsaved in list(self._unsaved):
+                self._save(*unsaved)
+                del self._unsaved[unsaved]
+            return _matching(self._read(exchange), exchange, routing_key)
         except BrokerUnavailable:
-            if outbox_here() is None or exchange != routing_key:
+            last = self._known.get(exchange, Exchange(0))
+            declared = {binding: 0 for name, binding in self._unsaved if name == exchange}
+            found = _matching(attrs.evolve(last, rows=last.rows | declared), exchange, routing_key)
+            if outbox_here() is None or not found:
                 raise
-            return [exchange]
-        found = [
-            queue
-            for key, pattern, queue in known.rows
-            if (key == routing_key if pattern is None else re.match(pattern, routing_key))
-        ]
-        return found or ([exchange] if exchange == routing_key and not known.is_fanout else [])
+            return found
 
     def _read(self, exchange: str) -> Exchange:
         now_s = self._clock.monotonic_s()
@@ -102,6 +116,15 @@ class Bindings:
             numbers = {_binding(row): number for number, row in enumerate(rows, 1) if row is not None}
             known = self._known[exchange] = Exchange(now_s, numbers, kind == FANOUT)
         return known
+
+
+def _matching(known: Exchange, exchange: str, routing_key: str) -> list[str]:
+    found = [
+        queue
+        for key, pattern, queue in known.rows
+        if (key == routing_key if pattern is None else re.match(pattern, routing_key))
+    ]
+    return found or ([exchange] if exchange == routing_key and not known.is_fanout else [])
 
 
 def _key(exchange: str, number: int | str | None = None) -> str:

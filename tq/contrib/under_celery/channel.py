@@ -16,14 +16,15 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.json import dumps
 
-from tq.client.kept import outbox_here
+from tq.client.kept import CommitHooks, outbox_here
 from tq.contrib.under_celery.batch import Batch
 from tq.contrib.under_celery.bindings import ANY_KEY
 from tq.contrib.under_celery.intake import Delivery, Intake
 from tq.contrib.under_celery.messages import message_of, next_tag
 from tq.contrib.under_celery.queues import DECLARED, PASSING, declared
-from tq.contrib.under_celery.worker import revoke_waiting, runnable_types, stop_tasks, worker_of
-from tq.errors import Conflict, NotFound, PermissionDenied
+from tq.contrib.under_celery.revoking import revoke_waiting
+from tq.contrib.under_celery.worker import runnable_types, stop_tasks, worker_of
+from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 
 if TYPE_CHECKING:
     from tq.contrib.under_celery.transport import Transport
@@ -170,12 +171,27 @@ class Channel(virtual.Channel):
         queues = self.connection.bindings.queues(exchange, routing_key) if exchange else [routing_key]
         if kind == "fanout":
             revoke_waiting(self.connection.tq, exchange, message)
-            self.connection.tq.tell([(exchange, routing_key, dumps(message).encode())])
+            self._broadcast(exchange, routing_key, message)
         elif is_task and not queues:
             raise ChannelError(f"no queue is bound to exchange {exchange!r} with a key that fits {routing_key!r}")
         put = self._put if batch is None else batch.add
         for queue in queues:
             put(queue, message)
+
+    def _broadcast(self, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+        """Send to the current listeners. A broadcast task cannot be an outbox row, so it waits for the commit."""
+        send = partial(self.connection.tq.tell, [(exchange, routing_key, dumps(message).encode())])
+        task = message["headers"].get("task")
+        outbox = None if task is None else outbox_here()
+        if outbox is None:
+            send()
+        elif isinstance(outbox, CommitHooks):
+            outbox.on_commit(send)
+        else:
+            raise InvalidRequest(
+                f"cannot write {task} to the outbox because it is routed to the broadcast exchange {exchange!r}, "
+                "which stores nothing. Send it after the commit, outside the outbox."
+            )
 
     def _kind(self, exchange: str) -> str:
         if not exchange:

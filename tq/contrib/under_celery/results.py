@@ -18,6 +18,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from math import inf
 from typing import Any, Final
@@ -32,8 +33,10 @@ from kombu.utils.encoding import bytes_to_str
 from tq import limits
 from tq.client.blocking import Client
 from tq.client.clock import SteadyClock
+from tq.client.kept import outbox_here
 from tq.client.models import TaskInfo
 from tq.contrib.links import client_of, hidden
+from tq.contrib.under_celery import outbox_chords
 from tq.contrib.under_celery.intake import LOST
 from tq.contrib.under_celery.messages import CHORD, RUN_BITS, id_of, message_of
 from tq.contrib.under_celery.worker import runs_task
@@ -164,8 +167,14 @@ class Results(KeyValueStoreBackend):
         return getattr(self, "chord_expires", self.expires) or FOREVER
 
     def _apply_chord_incr(self, header_result_args: Sequence[Any], body: Any, **kwargs: Any) -> None:
-        """Called before the first part is sent."""
+        """Store the chord's member list. Celery calls this before it sends the first member."""
         group, *rest = header_result_args
+        if outbox_here() is not None:  # Counting the calls would need a broker, so the caller identifies this one.
+            body[CALL] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _caller(group))}"
+            self._part.chords.begin(group, body, self.app.GroupResult(group + body[CALL], *rest).as_tuple())
+            return
+        outbox_chords.forget(body)
+        body.pop(CALL, None)
         key = self.get_key_for_chord(group) + CALLS
         (call,) = self.client.change_notes([("count", key, _caller(group), self._chord_seconds)])
         if call > 1:
@@ -176,6 +185,8 @@ class Results(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
         if not request.group:
             return
+        if (carried := outbox_chords.carried_by(request.chord)) is not None:
+            self._store_chord(request.group, *carried)
         part = copy(request)
         part.group = _group_of(request)
         key = self.get_key_for_chord(part.group)
@@ -215,9 +226,25 @@ class Results(KeyValueStoreBackend):
         return {meta["task_id"]: meta for meta in metas}
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        """Called before the last part is sent."""
-        key = self.get_key_for_chord(group_id) + SIZE
-        self.client.change_notes([("set", key, b"%d" % chord_size, self._chord_seconds)])
+        """Store the number of members. Celery calls this before it sends the last one."""
+        carried = self._part.chords.set_size(group_id, chord_size)
+        if carried is None:
+            key = self.get_key_for_chord(group_id) + SIZE
+            self.client.change_notes([("set", key, b"%d" % chord_size, self._chord_seconds)])
+            return
+        # Only workers of tq 0.3.0 and older need this, because they ignore what the last member carries.
+        with suppress(BrokerUnavailable, NotLeader, Backpressure):
+            self._store_chord(group_id, *carried, timeout=SOON)
+
+    def _store_chord(self, group_id: str, size: int, members: Any, timeout: float | None = None) -> None:
+        """Store a chord from an outbox. Rank 0 keeps a member list that ``_join_added`` has extended."""
+        (call_id, _parent), _results = members
+        saved = _data(self.encode({"result": members}))
+        changes: list[Any] = [
+            ("set", self.get_key_for_group(call_id), saved, max(self._chord_seconds, self.expires or FOREVER), 0),
+            ("set", self.get_key_for_chord(group_id) + SIZE, b"%d" % size, self._chord_seconds),
+        ]
+        self.client.change_notes(changes, timeout=timeout)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """A part has sent another one. So may others at the same time."""
@@ -391,6 +418,7 @@ class Part(threading.local):
 
     def __init__(self) -> None:
         self.kept: dict[str, dict[str, Any]] = {}
+        self.chords = outbox_chords.OutboxChords()
 
 
 def _is_ignored(task: TaskInfo) -> bool:

@@ -34,6 +34,7 @@ from tq.client.specs import TaskSpec
 from tq.contrib.links import client_of, hidden, new_client
 from tq.contrib.under_celery.bindings import Bindings
 from tq.contrib.under_celery.channel import Channel
+from tq.contrib.under_celery.continuations import exempt_continuations
 from tq.contrib.under_celery.inbox import Inbox
 from tq.contrib.under_celery.intake import Delivery
 from tq.contrib.under_celery.messages import message_of, task_of
@@ -107,6 +108,7 @@ class Transport(virtual.Transport):
         self._wakes: Any = None  # timer of an event loop
         self._of_process()
         enter_worker()
+        exempt_continuations()
 
     def _of_process(self) -> tuple[int, Client, Publisher, Bindings]:
         """A server may load an app, which sends something, and fork then: Celery keeps its connections."""
