@@ -19,6 +19,7 @@ import attrs
 
 from tq import limits
 from tq.protocol import fields as f
+from tq.protocol.outcomes import LOG_BYTES_MAX
 
 PROTOCOL_VERSION = 1
 EVENT_KINDS_MAX = 64
@@ -53,6 +54,8 @@ _PROGRESS = f.row(
     f.id16, f.whole(), f.number(limits.PROGRESS_NUMBER_MAX), f.maybe(f.number(limits.PROGRESS_NUMBER_MAX)),
     f.maybe(f.text(limits.PROGRESS_NOTE_CHARS_MAX)),
 )  # fmt: skip
+LAST_LINES_ITEMS_MAX = 100
+_LAST_LINES = f.row(f.id16, f.whole(), f.text(LOG_BYTES_MAX))
 _CHECKPOINT = f.row(f.id16, f.whole(), f.whole(), f.maybe(f.data(limits.CHECKPOINT_BYTES_MAX)))
 _MEMORY = f.row(
     f.id16, f.whole(), f.whole(), f.data(limits.MEMORY_ROW_BYTES_MAX), f.maybe(f.data(limits.SPEC_BYTES_MAX)), f.flag
@@ -630,12 +633,18 @@ class HeartbeatReply(Message):
 
 @attrs.frozen
 class Progress(Message):
-    """items: [id, fence, done, total | None, note | None] each. Kept by the leader alone, the last one of a task."""
+    """Progress reports, which only the leader keeps, and log lines of attempts that are timing out or have crashed.
+
+    items: [id, fence, done, total | None, note | None] each.
+    last_lines: [id, fence, text] each. Only for brokers with the feature ``last_lines``.
+    """
 
     TYPE = 0x08
+    LATER = 1
     rid: Rid
     session: Id
     items: Annotated[list[list[Any]], f.many(_PROGRESS, limits.SESSION_TASKS_MAX)]
+    last_lines: Annotated[list[list[Any]] | None, f.maybe(f.many(_LAST_LINES, LAST_LINES_ITEMS_MAX))] = None
 
 
 @attrs.frozen

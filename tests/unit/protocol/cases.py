@@ -111,6 +111,10 @@ CASES: list[tuple[Message, str]] = [
         "68616c668550000102030405060708090a0b0c0d0e0f191001fb3fe0000000000000f6f6",
     ),
     (
+        m.Progress(9, SESSION, [], [[ID, 4096, "paid"]]),
+        "00000030 08 840950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa80818350000102030405060708090a0b0c0d0e0f1910006470616964",
+    ),
+    (
         m.ProgressReply(9),
         "00000003 88 8109",
     ),

@@ -24,6 +24,7 @@ from tq.config import LeasesSection
 from tq.errors import BrokerUnavailable, NotFound, TqError
 from tq.leaks import masked
 from tq.machine import commands
+from tq.machine.views import last_lines
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.words import COMPLETE, FAIL, WAIT
@@ -165,7 +166,23 @@ class WorkerRequests:
         self._alive(message.session)
         items = [[*rest, note and masked(note)] for *rest, note in message.items]
         self._leadership.leases.progress(message.session, items)
+        if message.last_lines:
+            self._keep_last_lines(asker, message.last_lines)
         asker.send(m.ProgressReply(message.rid))
+
+    def _keep_last_lines(self, asker: Asker, items: list[Any]) -> None:
+        machine, txn = self._replica.machine, self._replica.txn
+        if machine.format < commands.NotesChange.SINCE:
+            return  # Log lines are no reason to raise the format, which would prevent a rollback.
+        keep_ms = min(last_lines.KEEP_MS_MAX, machine.settings.dead_keep_ms)
+        notes: list[Any] = [
+            [int(commands.Note.SET), last_lines.key_of(id, fence), masked(text).encode(), keep_ms]
+            for id, fence, text in self._held(asker, items)[0]
+            if last_lines.are_wanted(txn, id, fence)
+        ]
+        if notes:
+            size = sum([len(note[1]) + len(note[2]) + ITEM_BYTES for note in notes])
+            self._leadership.propose(commands.NotesChange(notes), len(notes), size, lambda _answer, _index: None)
 
     def checkpoint(self, asker: Asker, message: m.Checkpoint) -> None:
         rid = message.rid

@@ -65,7 +65,7 @@ class Status:
         return m.HelloReply(
             rid,
             m.PROTOCOL_VERSION,
-            ["events", "bulk", "explain", "queues", "slots", *self._later_features(), *alone],
+            ["events", "bulk", "explain", "queues", "slots", "last_lines", *self._later_features(), *alone],
             BOUNDS,
             context.config.retention.tombstone_keep_ms,
             context.cluster_id,

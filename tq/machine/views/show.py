@@ -15,6 +15,7 @@ from tq.machine.queues.names import find_name
 from tq.machine.tasks import debounce
 from tq.machine.tasks import task as t
 from tq.machine.tasks.task import Task
+from tq.machine.views import last_lines
 from tq.machine.workflows import edges
 from tq.spec import ON_NAMES, carried, parse
 from tq.store import keys
@@ -114,9 +115,10 @@ def show(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[s
         result = txn.get(Table.RESULTS, task.id)
         shown["result_content_type"], shown["result"] = (None, None) if result is None else cbor.loads(result)
     if parts & (PART_RESULT | PART_HISTORY):
-        shown["error"] = error_of(txn, task)
+        shown["error"] = last_lines.added_to_error(txn, task, error_of(txn, task))
     if parts & PART_HISTORY:
         shown["history"] = past(task, history.rows(txn, task))
+        last_lines.add_to_history(txn, task.id, shown["history"])
         shown["history_dropped"] = history.dropped(task)
     return shown
 
