@@ -306,10 +306,16 @@ CORE_DOORS = {"cbor2": ["tq/cbor.py"]}
 USERS_CODE = {"worker", "app", "user_logging", "log_lines"}
 """Rooms where everything may be caught, because it may be raised: by handlers and all else that is users' code."""
 
-BEHIND_THE_WALL = ["tq/raft/adapter.py", "tq/sim/disk.py", "tq/testing/trio_order.py", "tq/contrib/django/threads.py"]
+BEHIND_THE_WALL = [
+    "tq/raft/adapter.py",
+    "tq/sim/disk.py",
+    "tq/testing/trio_order.py",
+    "tq/contrib/django/threads.py",
+    "tq/contrib/under_celery/parents.py",
+]
 """Where private names of others are used: of PySyncObj, checked at import; of a second disk of the same class; a
 switch of trio that tools for tests use; asgiref, which has no public way to find the thread that is waiting in
-``async_to_sync``."""
+``async_to_sync``; Celery, which has no public hook for its check of a result's parents."""
 
 NAMED_TUPLES = {"_replace", "_asdict", "_fields", "_make"}
 

@@ -99,6 +99,19 @@ def test_who_waits_for_many_asks_once(app: Celery, shared_broker: Broker, client
     assert requests(shared_broker) - before < 100
 
 
+def test_the_parents_of_a_result_are_read_in_batches(app: Celery, shared_broker: Broker) -> None:
+    ids = [str(uuid.uuid4()) for _ in range(500)]
+    header = app.GroupResult(str(uuid.uuid4()), [app.AsyncResult(id) for id in ids])
+    body = app.AsyncResult(str(uuid.uuid4()), parent=header)
+    before = requests(shared_broker)
+    with pytest.raises(TimeoutError):
+        body.get(timeout=0.1)
+    assert requests(shared_broker) - before < 100
+    app.backend.store_result(ids[-1], ValueError("no"), states.FAILURE)
+    with pytest.raises(ValueError, match="no"):
+        body.get(timeout=10)
+
+
 def requests(broker: Broker) -> float:
     lines = broker.http("/metrics")[1].splitlines()
     return next(float(line.split()[-1]) for line in lines if line.startswith("tq_requests_total"))

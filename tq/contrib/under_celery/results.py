@@ -18,7 +18,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from copy import copy
 from math import inf
 from typing import Any, Final
@@ -39,6 +39,7 @@ from tq.contrib.links import client_of, hidden
 from tq.contrib.under_celery import outbox_chords
 from tq.contrib.under_celery.intake import LOST
 from tq.contrib.under_celery.messages import CHORD, RUN_BITS, id_of, message_of
+from tq.contrib.under_celery.parents import batch_parent_checks
 from tq.contrib.under_celery.worker import runs_task
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, PayloadTooLarge
 
@@ -81,6 +82,7 @@ class Results(KeyValueStoreBackend):
         self._failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         self._clock = SteadyClock()
         self._part = Part()
+        batch_parent_checks(app)
 
     @property
     def client(self) -> Client:
@@ -353,12 +355,37 @@ class Results(KeyValueStoreBackend):
     # ---- what nobody has written -------------------------------------------------------------------
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
+        if task_id in self._part.read_ahead:
+            return self._part.read_ahead[task_id]
         meta: dict[str, Any] = self._part.kept.get(task_id) or super().get_task_meta(task_id, cache)
         return (
             meta
             if meta["status"] in states.READY_STATES
             else self._told_by_tq(self.client, [task_id]).get(task_id, meta)
         )
+
+    @contextmanager
+    def reading_ahead(self, task_ids: Sequence[str]) -> Iterator[None]:
+        """Read the states of these tasks in batches, and serve ``get_task_meta`` from them inside the block."""
+        try:
+            self._part.read_ahead = self._metas(task_ids)
+        except (BrokerUnavailable, NotLeader, Backpressure):
+            if not self.always_retry:  # Otherwise Celery reads each state itself, with its own retries.
+                raise
+        try:
+            yield
+        finally:
+            self._part.read_ahead = {}
+
+    def _metas(self, task_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+        ids = [id for id in task_ids if id not in self._part.kept and id not in self._cache]
+        values = self.mget([self.get_key_for_task(id) for id in ids])
+        metas = {
+            id: self.decode_result(value) if value else {"status": states.PENDING, "result": None}
+            for id, value in zip(ids, values, strict=True)
+        }
+        unfinished = [id for id, meta in metas.items() if meta["status"] not in states.READY_STATES]
+        return metas | self._told_by_tq(self.client, unfinished)
 
     def _ended(self, value: bytes | None) -> dict[str, Any] | None:
         """What Celery has written of a task, if that is its end."""
@@ -407,6 +434,7 @@ class Part(threading.local):
         stored: id of the last task whose end was written here.
         place: of the part among those that have ended.
         kept: ends of parts that are for this chord alone, by id.
+        read_ahead: states by task id, while ``Results.reading_ahead`` is active.
         failed: id of one that failed, if seen.
         on_message: hears what becomes of the task that this thread waits for.
     """
@@ -419,6 +447,7 @@ class Part(threading.local):
     def __init__(self) -> None:
         self.kept: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()
+        self.read_ahead: dict[str, dict[str, Any]] = {}
 
 
 def _is_ignored(task: TaskInfo) -> bool:
