@@ -15,8 +15,6 @@ import traceback
 from collections.abc import Container, Mapping
 from typing import Any, Final
 
-import structlog
-
 from tq.command_line import escaped
 
 Values = dict[str, Any]
@@ -149,6 +147,8 @@ class JsonRenderer:
     """Renders a line as one JSON object."""
 
     def __init__(self) -> None:
+        import structlog  # Clients import this module, and tq-client does not install structlog.
+
         self._frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
 
     def __call__(self, values: Mapping[str, Any]) -> str:
@@ -195,6 +195,8 @@ class TextRenderer:
     """Renders a line for people to read."""
 
     def __init__(self, *, colours: bool) -> None:
+        import structlog
+
         self._console = structlog.dev.ConsoleRenderer(colors=colours)
 
     def __call__(self, values: Mapping[str, Any]) -> str:

@@ -190,6 +190,8 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
     if any(_is_hiding(each.handler) for each in delivery.others):
         is_keepable = False
     values = redacted or _values(record)
+    if values is not None:  # Attributes that a handler's filter added are meant for that handler's format.
+        values = {name: value for name, value in values.items() if name in vars(original) or name not in vars(record)}
     if not any(map(_may_reach_console, delivery.handlers)):
         assert logging.lastResort is not None, "logs.configure must be called first"
         if values is None:
