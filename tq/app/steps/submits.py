@@ -257,8 +257,8 @@ def _submitted_many(app: App, specs: list[TaskSpec], atomic: bool) -> Acts[list[
     yield settling(one.memory)
     one.memory.check_open()
     if has_outbox:
-        done = yield asking(app, "submit_many", specs, atomic=atomic)
-        return done
+        written: list[Submitted] = yield asking(app, "submit_many", specs, atomic=atomic)
+        return written
     try:
         done = yield asking(app, "submit_many", specs, atomic=atomic)
     except BatchRefused as error:
