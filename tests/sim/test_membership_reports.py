@@ -69,6 +69,12 @@ def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None
     with pytest.raises(InvalidRequest) as rejected:
         plan(cluster, add=["n4"])
     assert reason in rejected.value.message
+    cluster.kill("n4")
+    cluster.run(EXPIRY_MS)
+    assert refused_kinds(cluster, "n4") == {None}
+    with pytest.raises(InvalidRequest) as rejected:
+        plan(cluster, add=["n4"])
+    assert reason in rejected.value.message
 
 
 def test_two_new_nodes_with_one_address_are_rejected_before_either_is_added(cluster: SimCluster) -> None:

@@ -79,6 +79,7 @@ class Member:
         identity.is_gone = node.is_gone
         identity.belongs = lambda name: name in node.voting.members
         broker.leadership.adding.refusals = table.refusals.current
+        broker.leadership.adding.last_refusal = table.refusals.last_reason
         table.on_farewell = self._heard_farewell
         self._waiting_room = broker.leadership.adding.waiting_room
         self._waiting_room.on_change = self._connect_all

@@ -131,7 +131,7 @@ def _tell(done: Restored, settings: Config) -> None:
 def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
     """Tell the operator which brokers to start, but only if the configuration is known to list the right nodes."""
     from tq.cli import node_files
-    from tq.raft.identity import JOINS_ONLY
+    from tq.config import CLUSTER_SIZES
 
     others = [peer.id for peer in peers if peer.id != node]
     differs = bool(old) and set(old) != set(peers) and (len(old) > 1 or bool(peers))
@@ -141,7 +141,7 @@ def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEn
             "those, write this under [cluster] on each node before you start any broker:"
         )
         echo(node_files.peers(old))
-    if len(peers) in JOINS_ONLY:
+    if len(peers) not in CLUSTER_SIZES:
         say(
             f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each node, "
             "and add the others later with `tq cluster add`"
@@ -149,7 +149,7 @@ def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEn
     if not others:
         say(f"Start the broker of {node}")
         return
-    is_settled = not differs and len(peers) not in JOINS_ONLY
+    is_settled = not differs and len(peers) in CLUSTER_SIZES
     say(
         f"Start the broker of {node}, and those of {listed(others) if is_settled else 'the other nodes'} with empty "
         "data directories. The cluster forms only when every node in cluster.peers is running. Then run "

@@ -30,11 +30,13 @@ class Adding:
     Attributes:
         waiting_room: new nodes, which can be added.
         refusals: returns the nodes that this node currently rejects.
+        last_refusal: returns why a node's latest connection was rejected, even if it has stopped connecting.
     """
 
     def __init__(self, context: NodeContext, replacing: Replacing, refusal: Callable[[], TqError | None]) -> None:
         self.waiting_room = WaitingRoom(context)
         self.refusals: Callable[[], Mapping[str, Refusal]] = dict
+        self.last_refusal: Callable[[str], str | None] = lambda _name: None
         self._node = context.node
         self._node_id = context.id
         self._roster = context.routing.roster
@@ -168,6 +170,8 @@ class Adding:
         newcomer = self.waiting_room.find(name)
         if (refusal := self.refusals().get(name)) is not None and newcomer is None:
             raise InvalidRequest(f"cannot add {name}: {refusal.text}")
+        if (reason := self.last_refusal(name)) is not None and newcomer is None:
+            raise InvalidRequest(f"cannot add {name}: it is not connected, and its last attempt was rejected: {reason}")
         if newcomer is None:
             waiting = [found.entry.id for found in self.waiting_room.newcomers]
             who_does = f" ({listed(waiting)} wait{'s' if len(waiting) == 1 else ''} to be added)" if waiting else ""

@@ -63,12 +63,17 @@ class Refusals:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._by_node: dict[str, Refusal] = {}
+        self._last_reasons: dict[str, str] = {}
 
     def current(self) -> dict[str, Refusal]:
         """Return the rejections that have not expired, by node id."""
         oldest_ms = self._clock.monotonic_ms() - EXPIRY_MS
         self._by_node = {name: found for name, found in self._by_node.items() if found.last_ms > oldest_ms}
         return self._by_node
+
+    def last_reason(self, name: str) -> str | None:
+        """Return why the node's latest connection was rejected, however long ago. Never base a change on this."""
+        return self._last_reasons.get(name)
 
     def is_new(self, name: str, reason: str) -> bool:
         """Return whether the node was not yet being rejected for this reason."""
@@ -81,6 +86,9 @@ class Refusals:
         Args:
             rival_heard_ms: when data last arrived from another directory that is connected under the same name.
         """
+        self._last_reasons[ident.node_id] = reason
+        if len(self._last_reasons) > NODES_MAX:
+            del self._last_reasons[next(iter(self._last_reasons))]
         refusals, now_ms = self.current(), self._clock.monotonic_ms()
         found = refusals.get(ident.node_id)
         if found is None and len(refusals) >= NODES_MAX:
@@ -93,6 +101,7 @@ class Refusals:
 
     def accepted(self, ident: Ident) -> None:
         """Forget the rejection of a node that has been accepted."""
+        self._last_reasons.pop(ident.node_id, None)
         found = self._by_node.get(ident.node_id)
         # An older copy of a directory passes the first check, and is rejected again when its marks arrive.
         if found is not None and (ident.marks is not None or ident.incarnation != found.ident.incarnation):
