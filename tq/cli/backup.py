@@ -22,7 +22,7 @@ STANDARD: Final = Path("-")
 TRIES_MAX: Final = 3
 """A broker that stops meanwhile takes its part of the work with it: another one begins anew."""
 LEADER_SECONDS: Final = 5.0
-"""So long a leader is looked for. Without one a backup is worth more than ever."""
+"""How long to wait for a leader to confirm the latest state."""
 
 File = Annotated[
     Path,
@@ -46,6 +46,10 @@ def backup(
     verify: Annotated[
         bool, typer.Option("--verify", help="Only read FILE: is it complete, and what does it have?")
     ] = False,
+    allow_stale: Annotated[
+        bool,
+        typer.Option("--allow-stale", help="Without a leader, copy one node's state. Recent tasks can be missing."),
+    ] = False,
     common: Common = COMMON,
 ) -> None:
     """Write all tasks, results and settings to FILE, as of one moment, while the cluster runs.
@@ -61,7 +65,7 @@ def backup(
     elif file != STANDARD:
         _check_target(file)
         with connect(context, common) as client:
-            _see_all(client)
+            _see_all(client, allow_stale=allow_stale)
             head = _write(client, here.now, file)
     else:
         if here.is_terminal():
@@ -69,7 +73,7 @@ def backup(
         if common.output is not Format.TABLE:
             fail("standard output takes the backup: leave --output out", USAGE)
         with connect(context, common) as client:
-            _see_all(client)
+            _see_all(client, allow_stale=allow_stale)
             head = _pipe(client, here.now)
     if common.output is Format.TABLE:
         made = times.moment(head.time_ms / 1000)
@@ -186,17 +190,24 @@ def _copy(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
     return head
 
 
-def _see_all(client: Any) -> None:
-    """Have the client know of the last accepted task, so that the node that is asked has it, too.
+def _see_all(client: Any, *, allow_stale: bool) -> None:
+    """Get the latest committed index from the leader, so that the backup includes everything up to it.
 
-    Raises BrokerUnavailable: there is none at all.
+    Raises:
+        BrokerUnavailable: no broker can be reached, or no leader responded and ``allow_stale`` is false.
     """
     try:
         client.list(limit=1, linearizable=True, timeout=LEADER_SECONDS)
     except (BrokerUnavailable, NotLeader) as error:
         if isinstance(error, BrokerUnavailable) and not error.detail.get("sent"):
             raise
-        say("the cluster has no leader: this is the state of one node, and the latest tasks may be missing")
+        if not allow_stale:
+            raise BrokerUnavailable(
+                f"no backup was made, because no leader confirmed that it would be up to date ({error.message}). "
+                "Use `--allow-stale` to copy the state of one node anyway",
+                detail={"is_answered": True},
+            ) from error
+        say(f"this is the state of one node, and the latest tasks may be missing ({error.message})")
 
 
 def _parts(client: Any, part: Any) -> Iterator[bytes]:

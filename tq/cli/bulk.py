@@ -213,6 +213,7 @@ class Bulk:
         found = self.client.dry_run(self.verb, limit=limit, **fields)
         if found.count == 0:
             say(f"no task with {given} can be {PAST[self.verb]}")
+            self._suggest_run_again()
             filters.say_doubt(self.client, given.queue, given.type)
             raise typer.Exit
         many = f"the first {limit:,} tasks" if found.count == limit else _many(found)
@@ -225,10 +226,17 @@ class Bulk:
             echo(self.summary(job))
         else:
             show.document(self.document(job), self.output)
-        if job.done == 0:
+        if job.failed and job.stopped_by is None:
+            say(f"skipped {tasks(job.failed)} that cannot be {PAST[self.verb]}; `tq explain ID` shows why")
+            self._suggest_run_again()
+        elif job.done == 0:
             filters.say_doubt(self.client, given.queue, given.type)
         if job.stopped_by is not None:
             fail(f"the job was stopped by {job.stopped_by}; what it had not reached is unchanged")
+
+    def _suggest_run_again(self) -> None:
+        if self.verb == "retry":
+            say("a task whose steps were compensated cannot be retried: `tq run-again ID` runs it as a new task")
 
     def summary(self, job: Any) -> str:
         return f"{PAST[self.verb]} {tasks(job.done)}"

@@ -12,6 +12,7 @@ from tq.cli.out import one_line, safe, wrapped
 from tq.command_line import command
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.near import near_work
+from tq.problems import limit_advice
 
 
 def add(app: typer.Typer) -> None:
@@ -156,6 +157,9 @@ def _of_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[
             f"start a worker that has a handler for {type_}: {command('tq worker MODULE --queues {}', queue)}",
             "tq workers shows those that are connected, with their types and queues",
         ]
+    if limited := limit_advice(facts):
+        text, to_run = limited
+        return [f"more workers do not help: {text}" + (f": {to_run}" if to_run else "")]
     if facts.get("ahead"):
         return [
             "tq queue-depth --watch shows whether the queue gets shorter; tq workers, whether all are busy",

@@ -112,7 +112,8 @@ def test_where_nothing_matches_nothing_is_asked() -> None:
     none = FakeClient(dry_run=DryRun("retry", 0, False, (), AS_OF))
     result = run(none, "retry", "--state", "dead", interactive=True)
     assert (result.exit_code, result.stdout) == (0, "")
-    assert result.stderr == "no task with state dead can be retried\n"
+    assert result.stderr.startswith("no task with state dead can be retried\n")
+    assert "tq run-again" in result.stderr
 
 
 def test_every_filter_reaches_the_job() -> None:

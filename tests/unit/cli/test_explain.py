@@ -40,6 +40,8 @@ def test_every_state_has_a_next_step(state: str) -> None:
         ({"state": "pending", "paused": {"by": "x"}, "queue": "mail"}, "tq queues resume mail"),
         ({"state": "pending", "ahead": 7}, "tq queue-depth --watch"),
         ({"state": "pending", "ahead": 0}, "tq workers"),
+        ({"state": "pending", "limit": {"name": "concurrency_key", "held_by": ["x"]}}, "tq explain x"),
+        ({"state": "pending", "ahead": 7, "limit": {"name": "concurrency"}}, "tq queues set"),
         ({"state": "scheduled", "history": [FAILED]}, f"tq status {ID} -v shows the traceback"),
         ({"state": "scheduled"}, f"tq cancel {ID}"),
         ({"state": "waiting", "reason": "asleep"}, "it continues by itself"),
