@@ -75,3 +75,28 @@ def postgresql(settings: str = "-c fsync=off") -> Iterator[Server]:
             server.stop()
     finally:
         shutil.rmtree(folder)
+
+
+@contextmanager
+def pgbouncer(server: Server) -> Iterator[int]:
+    """Run PgBouncer in transaction mode, with one server connection per database, and yield its port number.
+
+    It listens on a Unix socket in ``server.folder``.
+    """
+    port = 6432
+    config = Path(server.folder, "pgbouncer.ini")
+    config.write_text(
+        f"[databases]\n* = host={server.folder} user=tq\n[pgbouncer]\nlisten_port = {port}\nauth_type = any\n"
+        f"unix_socket_dir = {server.folder}\npool_mode = transaction\ndefault_pool_size = 1\n"
+        "log_connections = 0\nlog_disconnections = 0\nlog_pooler_errors = 0\nlog_stats = 0\n"
+    )
+    config.chmod(0o644)
+    user = {"user": NOBODY, "group": NOBODY} if os.geteuid() == 0 else {}
+    argv = [program("pgbouncer", "/usr/sbin/pgbouncer"), str(config)]
+    with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, env=ENVIRON, cwd="/", **user) as process:
+        try:
+            assert process.stderr is not None
+            assert any("process up" in line for line in process.stderr), "PgBouncer did not start"
+            yield port
+        finally:
+            process.kill()

@@ -56,7 +56,7 @@ def url(request: pytest.FixtureRequest, ground: Ground) -> Iterator[str]:
     yield found
     if request.param == "postgresql":
         with connect(found) as connection:
-            connection.execute("DROP TABLE orders, tq_outbox, tq_outbox_relay; DROP FUNCTION tq_outbox_notify")
+            connection.execute("DROP TABLE orders, tq_outbox, tq_outbox_relay")
 
 
 def connect(url: str) -> Any:
@@ -181,7 +181,7 @@ def test_ten_relays_while_brokers_and_relays_die(ground: Ground, url: str) -> No
 
 
 def test_each_kind_of_connection(ground: Ground, server: Server) -> None:
-    """A relay that looks once an hour is woken by the commit."""
+    """PostgreSQL is polled frequently even if ``every`` is an hour."""
     create_tables(server.url)
     broker = ground.broker()
     broker.start_ready()

@@ -24,7 +24,7 @@ import typer
 
 from tq import errors
 from tq.cli import times
-from tq.cli.out import close_output, say
+from tq.cli.out import close_output, safe, say
 
 if TYPE_CHECKING:
     from tq.client.blocking import Client
@@ -259,7 +259,7 @@ def confirm(context: typer.Context, yes: bool, question: str) -> None:
         way_to_look = ", or check first with --dry-run" if "dry_run" in context.params else ""
         fail(f"{question} Confirm with --yes{way_to_look}.", USAGE)
     try:
-        is_meant = typer.confirm(question, err=True)
+        is_meant = typer.confirm(safe(question), err=True)
     except typer.Abort:  # Ctrl-C, or the end of the input
         say("")
         fail("nothing was done", INTERRUPTED)
@@ -332,7 +332,7 @@ def _take_access(typed: dict[str, Any]) -> None:
 
 NAMES = ("type", "queue", "tag", "worker", "node", "error")
 """Parameters that have no white space at their ends: it was copied along."""
-BYTES = ("payload", "data_dir")
+BYTES = ("payload", "data_dir", "database")
 """Parameters that may be bytes which are no text. So may all that are a Path."""
 
 

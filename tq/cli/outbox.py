@@ -10,19 +10,15 @@ from tq.cli import show
 from tq.cli.base import COMMON, Common, Format, Yes, confirm, connect, reports_errors
 from tq.cli.known import LOG_FORMATS, LOG_LEVELS
 from tq.cli.out import echo
-
-
-def _row(text: str) -> int:
-    from tq.contrib.outbox import desk
-
-    try:
-        return desk.row(text)
-    except ValueError:
-        raise typer.BadParameter(f"{text!r}: write the number of a row, or all") from None
+from tq.errors import ConfigError
 
 
 def add(app: typer.Typer) -> None:
-    app.command("outbox", short_help="Send the tasks that wait in the outbox of a database.")(outbox)
+    # The command rejects extra arguments itself, because the parser's message would quote a password in them.
+    settings = {"allow_extra_args": True}
+    app.command("outbox", short_help="Send the tasks that wait in a database's outbox.", context_settings=settings)(
+        outbox
+    )
 
 
 @reports_errors
@@ -34,15 +30,15 @@ def outbox(
             envvar="DATABASE_URL", metavar="DATABASE", help="postgresql://USER@HOST/NAME or sqlite:///FILE."
         ),
     ],
-    create: Annotated[bool, typer.Option("--create", help="Make its tables, and end.")] = False,
-    once: Annotated[bool, typer.Option("--once", help="Send what is there, and end.")] = False,
-    status: Annotated[bool, typer.Option("--status", help="Show what waits and what was refused, and end.")] = False,
+    create: Annotated[bool, typer.Option("--create", help="Create the outbox tables and exit.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Send the waiting tasks and exit.")] = False,
+    status: Annotated[bool, typer.Option("--status", help="Show waiting and rejected tasks and exit.")] = False,
     retry: Annotated[
-        int | None,
-        typer.Option("--retry", metavar="ROW|all", parser=_row, help="Let a refused task be sent again, and end."),
+        str | None,
+        typer.Option("--retry", metavar="ROW|all", help="Queue a rejected task for sending again and exit."),
     ] = None,
     drop: Annotated[
-        int | None, typer.Option("--drop", metavar="ROW|all", parser=_row, help="Remove a refused task, and end.")
+        str | None, typer.Option("--drop", metavar="ROW|all", help="Delete a rejected task and exit.")
     ] = None,
     yes: Yes = False,
     log_level: Annotated[
@@ -63,25 +59,27 @@ def outbox(
     from tq.contrib.outbox import Relay, create_tables, desk
     from tq.contrib.outbox.tables import open_database, shown
 
-    if [create, once, status, retry is not None, drop is not None].count(True) > 1:
-        raise typer.BadParameter("--create, --once, --status, --retry and --drop go one at a time")
+    if context.args:
+        raise ConfigError("too many arguments: DATABASE must be one argument, such as postgresql://USER@HOST/NAME")
+    retry_row, drop_row = desk.row("--retry", retry), desk.row("--drop", drop)
+    actions = {"--create": create, "--once": once, "--status": status}
+    desk.check_options(actions | {"--retry": retry is not None, "--drop": drop is not None}, log_level, log_format)
+    found = open_database(database)
     if create:
         create_tables(database)
         echo(f"{shown(database)} has an outbox")
-        return
-    found = open_database(database)
-    if status:
-        told = desk.report(found)
+    elif status:
+        report = desk.report(found)
         if common.output is Format.TABLE:
-            echo(told.text())
+            echo(report.text())
         else:
-            show.document(show.plain(told), common.output)
-    elif retry is not None:
-        echo(f"to be sent again: {desk.retry(found, retry)}")
-    elif drop is not None:
-        which = f"row {drop}" if drop else "all refused tasks"
-        confirm(context, yes, f"Remove {which}? They will never run.")
-        echo(f"removed: {desk.drop(found, drop)}")
+            show.document(show.plain(report), common.output)
+    elif retry_row is not None:
+        echo(f"to be sent again: {desk.retry(found, retry_row)}")
+    elif drop_row is not None:
+        which = "all rejected rows" if drop_row == desk.ALL else f"row {drop_row}"
+        confirm(context, yes, f"Delete {which}? The tasks will never run.")
+        echo(f"removed: {desk.drop(found, drop_row)}")
     else:
         with connect(context, common) as client:
             relay = Relay(found, client)

@@ -107,8 +107,47 @@ def test_the_command_tells_what_was_refused(broker: MemoryBroker) -> None:
     assert said("--retry", str(row.seq)) == "to be sent again: 1\n"
     call_command("tq_outbox", "--once")
     assert said("--drop", "all") == "removed: 1\n"
-    with pytest.raises(CommandError, match="row 99 is no refused one"):
+    with pytest.raises(CommandError, match="row 99"):
         said("--drop", "99")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options"),
+    [
+        (["--drop", "0"], {}),
+        (["--drop=-1"], {}),
+        ([], {"drop": 0}),
+        (["--drop", "all", "--retry", "all"], {}),
+        (["--drop", "all", "--status"], {}),
+        (["--drop", "all", "--log-level", "loud"], {}),
+        (["--drop", "all", "--database", "typo"], {}),
+        (["--once", "--backend", "typo"], {}),
+        (["--once", "--brokers", ""], {}),
+        (["--once", "--database", "postgresql://shop:Tr0ub4dor@db/shop"], {}),
+        (["--once", "postgresql://shop:Tr0ub4dor@db/shop"], {}),
+    ],
+)
+def test_invalid_arguments_change_nothing(broker: MemoryBroker, arguments: list[str], options: dict[str, Any]) -> None:
+    with transaction.atomic():
+        charge.submit(1)
+        charge.submit(2)
+    OutboxRow.objects.filter(seq=1).update(error="CONFLICT")
+    before = list(OutboxRow.objects.values())
+    with pytest.raises(CommandError) as raised:
+        call_command("tq_outbox", *arguments, **options)
+    assert "Tr0ub4dor" not in str(raised.value)
+    assert list(OutboxRow.objects.values()) == before
+
+
+def test_a_row_with_invalid_text_blocks_no_other_row(broker: MemoryBroker) -> None:
+    with transaction.atomic():
+        charge.submit(1)
+        charge.submit(2)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE tq_outbox SET data = CAST(x'ffff' AS TEXT) WHERE seq = 1")
+    call_command("tq_outbox", "--once")
+    assert types(broker) == [charge.name]
+    assert OutboxRow.objects.filter(error__startswith="INVALID").count() == 1
 
 
 def test_the_models_are_what_migrations_make(broker: MemoryBroker) -> None:

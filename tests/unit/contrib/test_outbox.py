@@ -256,7 +256,7 @@ def test_databases() -> None:
     assert "BYTEA" in statements("postgresql")[0]
     assert shown("postgresql://tq:secret@db/shop") == "postgresql://tq:...@db/shop"
     for wrong in ("mysql://db/shop", "shop.db", "sqlite:shop.db"):
-        with pytest.raises(ConfigError, match="is no database with an outbox"):
+        with pytest.raises(ConfigError, match="unsupported database address"):
             open_database(wrong)
     with pytest.raises(ConfigError, match='"postgresql" and "sqlite"'):
         statements("oracle")

@@ -9,8 +9,7 @@ And for tasks of an ``App``:
 
     app = App(worker_middleware=[Connections()])                 # for the worker
 
-Wants Django, which you have: ``pip install tq[django]``. Before Django 6.0 the
-framework is the package ``django-tasks``.
+Requires Django 5.2 or newer. Before Django 6.0, the task framework is the package ``django-tasks``.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
-from threading import Event
+import logging
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from django.conf import settings
@@ -11,59 +12,138 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
 from tq.client.blocking import Client
 from tq.contrib.django.outbox import alias_here
+from tq.contrib.outbox import addresses
+from tq.contrib.outbox.database import Database
+from tq.contrib.outbox.postgresql import NoResponse, Watchdog, connect_timeout, execute, isolated_transaction
 from tq.contrib.outbox.relay import Relay
-from tq.contrib.outbox.tables import QUICK, Database, wait_for_notify
+from tq.contrib.outbox.sqlite import text_or_bytes
+from tq.errors import ConfigError
+
+log = logging.getLogger("tq.outbox")
 
 
 class DjangoDatabase(Database):
-    """For a ``Relay``: any database of the project, by the connection of this thread."""
+    """A database of the project, used through the calling thread's connection.
 
-    errors = (Error,)
+    Args:
+        alias: a key of ``DATABASES``. It defaults to ``TQ_OUTBOX``, then to ``"default"``.
 
-    def __init__(self, alias: str) -> None:
-        self._alias = alias
-        self._listening: Any = None  # connection
+    Raises:
+        ConfigError: ``DATABASES`` has no such key.
+    """
+
+    errors = (Error, NoResponse)
+    how_to_create = "manage.py migrate"
+
+    def __init__(self, alias: str | None = None) -> None:
+        self._alias = (alias_here() or DEFAULT_DB_ALIAS) if alias is None else alias
+        if self._alias not in list(connections):
+            raise ConfigError(
+                f"unknown database alias {addresses.quoted(self._alias)}: DATABASES has {', '.join(connections)}"
+            )
+        self._watched: Any = None  # The watchdog's thread cannot look up another thread's connection.
+        self._watchdog = Watchdog(lambda: self._watched.connection)
+
+    @property
+    def _wrapper(self) -> Any:
+        return connections[self._alias]
+
+    @property
+    def is_postgresql(self) -> bool:
+        return bool(self._wrapper.vendor == "postgresql")
+
+    @property
+    def _is_in_callers_transaction(self) -> bool:
+        """Whether the caller, such as a ``TestCase``, has a transaction that must not be configured or ended."""
+        wrapper = self._wrapper
+        return bool(wrapper.in_atomic_block or (wrapper.connection is not None and not wrapper.autocommit))
 
     def run(self, sql: str, *values: Any) -> list[Any]:
-        with connections[self._alias].cursor() as cursor:
-            cursor.execute(sql.replace("?", "%s") if values else sql, values or None)
-            return list(cursor.fetchall()) if cursor.description else []
+        with self._connected(), self._wrapper.cursor() as cursor, self._wrapper.wrap_database_errors:
+            return execute(cursor, sql, values)
 
-    def transaction(self) -> AbstractContextManager[None]:
-        found: AbstractContextManager[None] = transaction.atomic(using=self._alias)
-        return found
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        wrapper = self._watched = self._wrapper
+        with self._watchdog.watching(self.errors) if self.is_postgresql else nullcontext():
+            if wrapper.connection is None:
+                self._connect()
+            with _tolerant_text(wrapper.connection) if wrapper.vendor == "sqlite" else nullcontext():
+                yield
 
-    def wait(self, seconds: float, woken: Event) -> None:
-        raw = connections[self._alias].connection
-        if not hasattr(raw, "notifies") or connections[self._alias].in_atomic_block:
-            super().wait(seconds, woken)
+    def _connect(self) -> None:
+        wrapper = self._wrapper
+        shared = wrapper.settings_dict  # All threads use this dictionary, so it must not be modified.
+        options = shared["OPTIONS"]
+        if self.is_postgresql and not options.get("pool"):  # A pool is shared, too, and has its own timeout.
+            options = options | connect_timeout(options)
+        wrapper.settings_dict = shared | {"OPTIONS": options, "AUTOCOMMIT": True}
+        try:
+            wrapper.ensure_connection()
+        finally:
+            wrapper.settings_dict = shared
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        if self.is_postgresql and not self._is_in_callers_transaction:
+            with isolated_transaction(self):
+                yield
             return
-        if self._listening is not raw:
-            for statement in (*QUICK, "LISTEN tq_outbox"):
-                self.run(statement)
-            self._listening = raw
-        wait_for_notify(raw, seconds, woken)
+        if self._wrapper.connection is None:
+            self._connect()
+        with transaction.atomic(using=self._alias):
+            yield
+
+    def reading(self) -> AbstractContextManager[None]:
+        return self.transaction() if self.is_postgresql else nullcontext()
+
+    def redact(self, text: str) -> str:
+        found = self._wrapper.settings_dict
+        return addresses.redact(text, [str(found["PASSWORD"] or ""), *addresses.secrets_of(found["OPTIONS"])])
 
     def close(self) -> None:
-        if not connections[self._alias].in_atomic_block:  # as in a test
-            connections[self._alias].close()
+        self._watchdog.close()
+        if self._is_in_callers_transaction:
+            return
+        try:
+            self._wrapper.close()
+        except Error as error:  # Django has discarded the connection nevertheless.
+            log.debug("closing the connection failed: %s", self.redact(str(error)))
+
+
+@contextmanager
+def _tolerant_text(connection: Any) -> Iterator[None]:
+    before, connection.text_factory = connection.text_factory, text_or_bytes
+    try:
+        yield
+    finally:
+        connection.text_factory = before
 
 
 def client_of(backend: str) -> Any:
-    """Of a backend in ``TASKS``, if it is one of tq; else one for ``TQ_BROKERS``."""
-    if backend in getattr(settings, "TASKS", {}):
+    """Return the app of a tq backend in ``TASKS``, or else a client for ``TQ_BROKERS``.
+
+    Raises ConfigError for an unknown backend, because its tasks would otherwise go to unintended brokers.
+    """
+    backends = list(getattr(settings, "TASKS", {}))
+    if backend in backends:
         from tq.contrib.django.framework import framework
 
         app = getattr(framework.task_backends[backend], "app", None)
         if app is not None:
             return app
+    elif backend != "default":
+        raise ConfigError(f"unknown backend {addresses.quoted(backend)}: TASKS has {', '.join(backends) or 'none'}")
     return Client(None)
 
 
 def relay(backend: str = "default") -> Relay:
-    """``relay().start()`` sends what waits in the outbox of this project in a thread, as ``manage.py tq_outbox`` does:
-    for a process that is there anyway, at the end of its ``wsgi.py`` for example.
+    """Return a relay for this project's outbox. ``relay().start()`` runs it in a thread, for example in ``wsgi.py``.
 
-    backend: whose brokers get it, of ``TASKS``.
+    Args:
+        backend: the key in ``TASKS`` whose brokers receive the tasks. Without a tq backend, ``TQ_BROKERS`` applies.
+
+    Raises:
+        ConfigError: ``backend`` is not in ``TASKS``, or ``TQ_OUTBOX`` is not in ``DATABASES``.
     """
-    return Relay(DjangoDatabase(alias_here() or DEFAULT_DB_ALIAS), client_of(backend))
+    return Relay(DjangoDatabase(), client_of(backend))

@@ -1,20 +1,20 @@
-"""The relay: sends what is committed, and removes the rows of what brokers have taken.
+"""The relay sends committed outbox rows to the brokers and deletes the rows that the brokers accepted.
 
-Theory. A batch is three steps: mark the rows as sent, in a transaction; send them; remove them, in the transaction that
-marks the next ones. A relay may die between any two, and the next one sends the same again: ids stand in the rows, and
-brokers answer "duplicate".
+A batch has three steps: mark the rows in a transaction, send them, and delete them in the transaction that marks
+the next batch. If a relay dies between two steps, the next relay sends the same rows again. The rows contain the task
+IDs, so the brokers recognize the duplicates.
 
-- **In order.** A batch is what is oldest, and is sent by the order of the rows. Who sends a row has sent what stood
-  before it, or sends it along. So two relays at once do no harm; the lease in ``tq_outbox_relay`` only saves
-  the work, and clocks that differ cannot break anything.
-- **A full queue** holds up its own rows alone: they are left out for a while, all of them, so that their order stays.
-- **What is refused for good** keeps its row, with the error.
-- **Brokers remember a task for a while only.** A row that was marked longer ago than that may have run. If brokers do
-  not know it, a person decides. So rows are not marked while no broker answers, and the mark is
-  taken back if it is sure that they were not sent.
+- **Order.** A batch consists of the oldest rows and is sent in row order. Two concurrent relays are therefore harmless.
+  The lease in ``tq_outbox_relay`` only saves work, and clock skew cannot break anything.
+- **A full queue** blocks only its own rows. All of them are skipped for a while, which preserves their order.
+- **A rejected or corrupt row** stays in the table with its error.
+- **Brokers remember a task for a limited time.** A row that was marked before that time may have run, so an operator
+  must decide if the brokers do not know it. For that reason no row is marked while the brokers are unavailable, and a
+  mark is removed if the row was certainly not sent.
 
-Rejected: rows that are locked while they are sent (a transaction that lasts as long as brokers are away keeps
-PostgreSQL from cleaning up, and ten relays that share the rows would mix up their order).
+Two alternatives were rejected. Locking rows while they are sent keeps a transaction open during a broker outage, which
+blocks VACUUM, and relays that share rows lose their order. Waking the relay with NOTIFY takes a server-wide lock in
+each of the application's commits and rules out two-phase commit, so the relay polls.
 """
 
 from __future__ import annotations
@@ -23,23 +23,30 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Sequence
+import traceback
+from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final, Self
 
-import attrs
-
-from tq.client.blocking import verb
+from tq.client.blocking import Client, verb
 from tq.client.kept import is_whole, memory_window_ms, send
 from tq.client.models import Submitted
 from tq.client.submits import to_blame
-from tq.contrib.outbox.tables import Database, is_missing, open_database, reporting, told, waiting
+from tq.contrib.outbox.addresses import quoted
+from tq.contrib.outbox.database import Database, is_missing_table, using, waiting
+from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
+from tq.contrib.outbox.rows import COLUMNS, Row, printable
+from tq.contrib.outbox.tables import open_database
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
+    ConfigError,
+    InternalError,
     InvalidRequest,
     NotFound,
     PayloadTooLarge,
+    PermissionDenied,
+    ProtocolError,
     TqError,
     Unsupported,
 )
@@ -49,113 +56,118 @@ from tq.world import RealClock, RealRandom
 log = logging.getLogger("tq.outbox")
 
 BATCH_BYTES: Final = 4 * MIB
-"""Of the rows that are in memory at once, unless one is larger."""
+"""The most row data that is in memory at a time, unless a single row is larger."""
 LEASE_MS: Final = 10_000
 IDLE_MS: Final = 1_000
-"""Of the lease, when there is nothing left to send: the others need not all wake for the next task."""
+"""How long a relay keeps the lease after its last row, so that the other relays do not compete for the next one."""
 SEND_S: Final = 5.0
-"""For one request; less than the lease."""
-PAUSE_S_MAX: Final = 5.0
+"""The timeout of one broker request. It is shorter than the lease."""
+POSTGRESQL_POLL_S: Final = 0.25
+"""The longest polling interval on PostgreSQL, where programs rely on prompt delivery whatever ``every`` is."""
+RETRY_S: Final = 1.0
+BACKOFF_S_MAX: Final = 5.0
+STOP_S: Final = 8.0
+"""How long a shutdown waits for the relay's thread. Docker kills a process 10 s after SIGTERM."""
 PATIENCE_MS: Final = 1_000
 PATIENCE_MS_MAX: Final = 8_000
-"""With a queue that is full, doubled each time."""
-TELL_MS: Final = 60_000
-"""Between two lines of the log that say the same."""
+"""How long a full queue is skipped. The time doubles with each rejection."""
+REPEAT_MS: Final = 60_000
+"""The interval between two log lines about the same problem."""
 
 RUNNING: Final[set[Relay]] = set()
-"""As threads of this process, for whoever knows of a commit."""
+"""The relay threads of this process, which a commit hook can wake."""
 
 REFUSALS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound)
-"""Of a whole request because of something in it. What else is refused as a whole has nothing to do with its tasks."""
+"""The errors that reject a whole request because of one of its tasks. Other errors are unrelated to the tasks."""
 
 _send = verb(send)
 _memory_window_ms = verb(memory_window_ms)
 
 
-@attrs.frozen
-class Row:
-    seq: int
-    task: str
-    type: str
-    queue: str
-    created_ms: int
-    data: bytes
-    sent_ms: int
-    is_new: bool  # it was never sent before
-
-    @classmethod
-    def of(cls, row: Sequence[Any], now_ms: int) -> Row:
-        seq, task, kind, queue, created_ms, data, sent_ms = row
-        is_new = sent_ms is None
-        return cls(seq, task, kind, queue, created_ms, bytes(data), now_ms if is_new else sent_ms, is_new)
-
-    @property
-    def waited_ms(self) -> int:
-        """Until it was sent first. A second is no time."""
-        waited_ms = self.sent_ms - self.created_ms
-        return waited_ms if waited_ms >= 1_000 else 0
-
-
 class Relay:
-    """Sends the tasks that wait in an outbox: by ``run``, or as a thread of this process, ``with Relay(url, app):``.
-    Any number of them may run, in any number of processes: one works, the others stand by.
+    """Sends the tasks in an outbox to the brokers. Call ``run``, or start a thread with ``with Relay(url, app):``.
+
+    Any number of relays may run in any number of processes. One sends, and the others stand by. A relay logs failures
+    of the database and the brokers to the logger ``tq.outbox`` and keeps retrying.
 
     Args:
         database: ``postgresql://...`` or ``sqlite:///...``.
-        to: an ``App`` or a ``Client``: its brokers get the tasks.
-        every: seconds between two looks, where the database does not say that there is something new.
+        to: the ``App`` or ``Client`` whose brokers receive the tasks.
+        every: the polling interval in seconds. PostgreSQL is polled at least four times a second.
 
     Raises:
-        ConfigError: there is no such database.
+        ConfigError: an argument is invalid, or no PostgreSQL driver is installed.
     """
 
     def __init__(self, database: str | Database, to: Any, *, every: float = 1.0) -> None:
-        self._database = open_database(database) if isinstance(database, str) else database
+        self._database = database if isinstance(database, Database) else open_database(database)
+        if not isinstance(to, Client) and "client" not in dir(to):  # Reading `App.client` would create the client.
+            raise ConfigError(f"invalid relay target {quoted(to)}: `to` must be a tq.App or a tq.Client")
+        if isinstance(every, bool) or not isinstance(every, int | float) or not 0 < every <= threading.TIMEOUT_MAX:
+            raise ConfigError(f"invalid polling interval {quoted(every)}: `every` must be a positive number of seconds")
         self._to = to
-        self._every = every
+        self._every = min(every, POSTGRESQL_POLL_S) if self._database.is_postgresql else every
         self._clock = RealClock()
         self._name = f"{socket.gethostname()}-{os.getpid()}-{RealRandom().bytes(4).hex()}"[:255]
         self._woken = threading.Event()
         self._ended = threading.Event()
         self._thread: threading.Thread | None = None
-        self._is_holder = False  # of the lease, as far as is known
-        self._done: list[int] = []  # rows to remove
-        self._refused: dict[int, str] = {}
-        self._unsent: list[int] = []  # marks to take back
-        self._full: dict[str, int] = {}  # queues, and until when they are left alone
-        self._patience_ms: dict[str, int] = {}  # of those, how long next time
-        self._failures = 0  # in a row
-        self._told: tuple[str, int] = ("", 0)
+        self._is_holder = False  # whether the last transaction obtained the lease
+        self._done: list[Row] = []  # rows to delete
+        self._refused: dict[int, str] = {}  # errors to store, by row number
+        self._unsent: list[Row] = []  # rows whose mark must be removed
+        self._full: dict[str, int] = {}  # full queues, and until when they are skipped
+        self._patience_ms: dict[str, int] = {}  # how long each of them is skipped next time
+        self._broker_failures = 0  # consecutive failures
+        self._is_failing = False
+        self._is_schema_checked = False
+        self._logged_ms: dict[str, int] = {}  # when each recent problem was last logged
 
-    # ---- its life ------------------------------------------------------------------------------------
+    # ---- starting and stopping -----------------------------------------------------------------------
 
     def run(self) -> None:
-        """Until ``stop``. Raises ConfigError if the database has no outbox."""
+        """Send tasks in the calling thread until ``stop`` is called.
+
+        Raises:
+            ConfigError: the outbox tables do not exist at the start. Use ``start`` to wait for them instead.
+        """
+        self._run(needs_tables=True)
+
+    def _run(self, *, needs_tables: bool = False) -> None:
         log.info("the outbox is looked after by %s", self._name)
         try:
             while not self._ended.is_set():
-                pause_s = self._turn()
-                if self._failures:
-                    self._ended.wait(pause_s)  # whatever is new
+                pause_s = self._turn(needs_tables=needs_tables)
+                needs_tables = False
+                if self._is_failing:
+                    self._ended.wait(pause_s)  # New rows must not shorten a backoff.
                 elif pause_s and not self._ended.is_set():
-                    self._database.wait(pause_s, self._woken)
+                    self._woken.wait(pause_s)
+                    self._woken.clear()
         finally:
             self._leave()
 
     def stop(self) -> None:
-        """Any thread may say so, or a signal. It ends when the present batch is done, within a second or so."""
+        """Stop after the current batch. This does not wait, and any thread or signal handler may call it."""
         RUNNING.discard(self)
         self._ended.set()
         self._woken.set()
 
     def wake(self) -> None:
-        """There is something new."""
+        """Check for new rows now instead of at the next poll."""
         self._woken.set()
 
     def start(self) -> Self:
-        """As a thread of this process, until ``stop`` or its end. A server that forks starts one in each child."""
+        """Run the relay in a daemon thread until ``stop`` is called. A forking server starts one in each child.
+
+        The thread waits for the outbox tables if they do not exist yet. Starting a running relay has no effect.
+        """
+        if self._thread is not None and self._thread.is_alive():
+            if not self._ended.is_set():
+                return self
+            self._thread.join()  # Two threads must not share the connection.
         self._ended.clear()
-        self._thread = threading.Thread(target=self.run, name="tq-outbox", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="tq-outbox", daemon=True)
         self._thread.start()
         RUNNING.add(self)
         return self
@@ -168,85 +180,159 @@ class Relay:
     ) -> None:
         self.stop()
         if self._thread is not None:
-            self._thread.join()
+            self._thread.join(STOP_S)
+            if self._thread.is_alive():
+                log.warning(
+                    "the database or the brokers did not respond within %g s of the shutdown. The next relay will "
+                    "send the remaining rows",
+                    STOP_S,
+                )
 
     def send(self) -> int:
-        """All that can be sent now, for tests and scripts. Returns how many rows were sent or refused.
+        """Send every row that can be sent now, for tests and scripts. Return how many rows were sent or rejected.
 
         Raises:
-            BrokerUnavailable, Backpressure, Unauthenticated, PermissionDenied: nothing can be sent now.
-            ConfigError: the database cannot be asked, or has no outbox.
+            BrokerUnavailable, Backpressure, Unauthenticated, PermissionDenied: the brokers accept no tasks now.
+            ConfigError: the database is unavailable or has no outbox tables.
         """
         handled = 0
-        with reporting(self._database):
+        with using(self._database):
             try:
                 while (count := self._batch()) is not None:
                     handled += count
+            except self._database.errors:
+                self._is_holder = False
+                raise
             finally:
                 self._leave()
         return handled
 
-    # ---- a batch -------------------------------------------------------------------------------------
-
-    def _turn(self) -> float:
-        """Returns the seconds until the next one, if nothing new comes before."""
+    def _leave(self) -> None:
+        """Record the last batch and release the lease, so that the next relay need not wait for it to expire."""
         try:
-            if self._failures:
-                _memory_window_ms(self._client, SEND_S)  # as long as nobody answers, no row is marked
+            if self._is_holder:
+                with self._database.transaction():
+                    self._settle()
+                    self._hold_until(0)
+                self._forget()
+        except self._database.errors as error:
+            log.warning("%s. The last batch will be sent again", self._database.describe(error))
+        finally:
+            self._is_holder = False
+            self._database.close()
+
+    # ---- handling failures ---------------------------------------------------------------------------
+
+    def _turn(self, *, needs_tables: bool) -> float:
+        """Send one batch, log any failure, and return the seconds until the next turn."""
+        was_failing, self._is_failing = self._is_failing, True
+        try:
+            if self._broker_failures:
+                _memory_window_ms(self._client, SEND_S)  # No row may be marked until a broker responds.
+            self._check_schema()
             count = self._batch()
         except TqError as error:
-            self._failures += 1
-            self._tell(f"nothing can be sent: {error.message}", is_counted=True)
-            backoff_s: float = min(PAUSE_S_MAX, 0.1 * 2 ** min(self._failures, 10))
-            return backoff_s if error.retry_after is None else min(PAUSE_S_MAX, error.retry_after)
+            self._broker_failures += 1
+            if self._is_due(error.code):
+                log.warning("nothing can be sent: %s%s. Retrying", error.message, self._backlog())
+            backoff_s: float = 0.1 * 2 ** min(self._broker_failures, 10)
+            return min(BACKOFF_S_MAX, backoff_s if error.retry_after is None else error.retry_after)
         except self._database.errors as error:
-            if is_missing(error):
-                raise told(error) from error
-            self._failures += 1
-            self._tell(f"the database cannot be asked: {error}")
-            self._database.close()
-            return PAUSE_S_MAX / 5
-        if self._failures:
-            log.info("tasks are sent again")
-            self._failures = 0
-            self._told = ("", 0)
+            self._disconnect()
+            if needs_tables and is_missing_table(error):
+                raise ConfigError(self._database.describe(error)) from None
+            if self._is_due(f"{type(error).__name__} {is_missing_table(error)}"):
+                log.warning("%s. Retrying", self._database.describe(error))
+            return RETRY_S
+        except Exception as error:  # noqa: BLE001  # Client middleware can raise anything.
+            self._disconnect()
+            if self._is_due(type(error).__name__):
+                log.error("the relay failed unexpectedly. Retrying\n%s", self._database.redact(traceback.format_exc()))
+            return RETRY_S
+        self._is_failing = False
+        self._broker_failures = 0
+        if was_failing:
+            log.info("the relay has recovered")
+            self._logged_ms.clear()
         return self._every if count is None else 0
 
+    def _disconnect(self) -> None:
+        self._is_holder = False  # A shutdown must not wait for the failed database only to release the lease.
+        self._refused = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
+        self._database.close()
+
+    def _is_due(self, problem: str) -> bool:
+        """Return whether a problem should be logged now, which is at most once per ``REPEAT_MS``."""
+        now_ms = self._clock.monotonic_ms()
+        self._logged_ms = {key: at_ms for key, at_ms in self._logged_ms.items() if now_ms - at_ms < REPEAT_MS}
+        if problem in self._logged_ms:
+            return False
+        self._logged_ms[problem] = now_ms
+        return True
+
+    def _backlog(self) -> str:
+        try:
+            with self._database.reading():
+                return f"; {waiting(self._database)}"
+        except self._database.errors as error:
+            self._disconnect()
+            return f"; {self._database.describe(error)}"
+
+    def _check_schema(self) -> None:
+        if self._is_schema_checked or not self._database.is_postgresql:
+            return
+        with self._database.reading():
+            if has_notify_trigger(self._database):
+                log.warning(
+                    "table tq_outbox has the NOTIFY trigger of tq 0.3.0, which serializes commits that submit tasks "
+                    "and prevents two-phase commit. This relay does not need it. Remove it with `%s`, or in a Django "
+                    "project with `manage.py migrate`",
+                    DROP_TRIGGER,
+                )
+        self._is_schema_checked = True
+
+    # ---- reading and updating rows -------------------------------------------------------------------
+
     def _batch(self) -> int | None:
-        """How many rows were sent or refused. None: there are none to send now."""
-        if not (self._done or self._refused or self._unsent or self._is_wanted()):
+        """Return how many rows were sent or rejected, or None if no row can be sent now."""
+        if not (self._done or self._refused or self._unsent or self._has_work()):
             return None
         with self._database.transaction():
             self._settle()
-            rows = self._next() if self._has_lease() else []
-            if self._is_holder and not rows:
-                self._hold_until(self._clock.wall_ms() + IDLE_MS)
+            now_ms = self._clock.wall_ms()
+            found = self._mark_next(now_ms) if self._has_lease() else []
+            if self._is_holder and not found:
+                self._hold_until(now_ms + IDLE_MS)
         self._forget()
-        if not rows:
+        if not found:
             return None
-        self._unsent = [row.seq for row in rows if row.is_new]
+        rows = self._without_corrupt(found, now_ms)
+        self._unsent = [row for row in rows if row.is_new]
         try:
             self._send(self._without_forgotten(rows))
         except TqError:
-            self._settle_now()
+            with self._database.transaction():
+                self._settle()
+            self._forget()
             raise
-        settled = {*self._done, *self._refused}
-        self._unsent = [seq for seq in self._unsent if seq not in settled]
-        if not settled:  # they wait for others, whose turn it is
+        settled = len(self._done) + len(self._refused)
+        if not settled:  # These rows depend on other rows, so let those go first.
             for row in rows:
                 self._full.setdefault(row.queue, self._clock.wall_ms() + PATIENCE_MS)
-        return len(settled)
+        return settled
 
-    def _is_wanted(self) -> bool:
-        """A look that changes nothing."""
+    def _has_work(self) -> bool:
+        """Check, without writing, whether a row can be sent and no other relay holds the lease."""
         now_ms = self._clock.wall_ms()
-        for holder, until_ms in self._database.run("SELECT holder, until_ms FROM tq_outbox_relay"):
-            if holder != self._name and now_ms <= until_ms <= now_ms + 2 * LEASE_MS:
-                return False
         self._full = {queue: until_ms for queue, until_ms in self._full.items() if until_ms > now_ms}
-        return bool(self._database.run(f"SELECT seq FROM tq_outbox WHERE {self._waiting()} LIMIT 1", *self._full))
+        other_relay = "SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder <> ? AND until_ms BETWEEN ? AND ?"
+        query = (
+            f"SELECT seq FROM tq_outbox WHERE NOT EXISTS ({other_relay}) AND {self._sendable()} ORDER BY seq LIMIT 1"
+        )
+        with self._database.reading():
+            return bool(self._database.run(query, self._name, now_ms, now_ms + 2 * LEASE_MS, *self._full))
 
-    def _waiting(self) -> str:
+    def _sendable(self) -> str:
         return "error IS NULL" + (f" AND queue NOT IN ({', '.join('?' * len(self._full))})" if self._full else "")
 
     def _has_lease(self) -> bool:
@@ -266,45 +352,48 @@ class Relay:
         self._database.run("UPDATE tq_outbox_relay SET until_ms = ? WHERE holder = ?", until_ms, self._name)
 
     def _settle(self) -> None:
+        """Record the outcome of the last batch."""
         run = self._database.run
-        unsent = [seq for seq in self._unsent if seq not in self._refused]
         if self._done:
-            run(f"DELETE FROM tq_outbox WHERE seq IN ({_listed(self._done)})")
-        if unsent and [row[0] for row in run("SELECT holder FROM tq_outbox_relay")] == [self._name]:  # nobody else was
-            run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE seq IN ({_listed(unsent)})")
-        for seq, why in self._refused.items():
-            run("UPDATE tq_outbox SET error = ? WHERE seq = ?", why, seq)
-
-    def _settle_now(self) -> None:
-        with self._database.transaction():
-            self._settle()
-        self._forget()
+            run(f"DELETE FROM tq_outbox WHERE {_matching(self._done)}")
+        # If another relay has taken the lease in the meantime, it may have sent these rows.
+        if self._unsent and run("SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder = ?", self._name):
+            run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_matching(self._unsent)}")
+        for seq, error in self._refused.items():
+            run("UPDATE tq_outbox SET error = ? WHERE seq = ?", error, seq)
 
     def _forget(self) -> None:
         self._done, self._refused, self._unsent = [], {}, []
 
-    def _next(self) -> list[Row]:
-        """The oldest that may be sent, marked."""
-        run, now_ms = self._database.run, self._clock.wall_ms()
+    def _mark_next(self, now_ms: int) -> list[Any]:
+        """Mark the oldest rows that can be sent, and return the values that they had before."""
+        run = self._database.run
         sizes = run(
-            f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._waiting()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
+            f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._sendable()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
             *self._full,
         )
         taken: list[int] = []
         size = 0
         for seq, more in sizes:
-            size += more
+            size += more or 0
             if taken and size > BATCH_BYTES:
                 break
             taken.append(seq)
         if not taken:
             return []
-        columns = "seq, task, type, queue, created_ms, data, sent_ms"
-        found = run(f"SELECT {columns} FROM tq_outbox WHERE seq IN ({_listed(taken)}) ORDER BY seq")
-        new = [row[0] for row in found if row[6] is None]
-        if new:
-            run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_listed(new)})", now_ms)
-        return [Row.of(row, now_ms) for row in found]
+        found = run(f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_listed(taken)}) ORDER BY seq")
+        run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_listed(taken)}) AND sent_ms IS NULL", now_ms)
+        return found
+
+    def _without_corrupt(self, found: list[Any], now_ms: int) -> list[Row]:
+        rows = []
+        for values in found:
+            try:
+                rows.append(Row.of(values, now_ms))
+            except ValueError as error:
+                seq, task, kind, *_ = values
+                self._refuse(seq, task, kind, InvalidRequest(f"the row is corrupt: {error}"))
+        return rows
 
     # ---- sending -------------------------------------------------------------------------------------
 
@@ -313,9 +402,9 @@ class Relay:
         return getattr(self._to, "client", self._to)
 
     def _send(self, rows: list[Row]) -> None:
-        """Raises TqError: none can be sent now. What is settled, and what was not done, is noted."""
-        until_ms = self._clock.wall_ms() + LEASE_MS // 2
-        while rows and self._clock.wall_ms() < until_ms:  # else others may have sent them long ago
+        """Send rows in order and note each outcome. Raises TqError if the brokers accept no tasks now."""
+        until_ms = self._clock.wall_ms() + LEASE_MS // 2  # After the lease, another relay may have sent the rows.
+        while rows and self._clock.wall_ms() < until_ms:
             count = (
                 1
                 if is_whole(rows[0].data)
@@ -327,27 +416,33 @@ class Relay:
     def _send_together(self, rows: list[Row]) -> None:
         if not rows:
             return
+        # From here on the rows may have arrived, so they keep their marks unless the outcome proves otherwise.
+        seqs = {row.seq for row in rows}
+        unsent, self._unsent = self._unsent, [row for row in self._unsent if row.seq not in seqs]
         try:
             items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_S)
-        except BrokerUnavailable as error:
-            if error.detail.get("sent"):  # they may have been taken
-                self._unsent = [seq for seq in self._unsent if seq not in {row.seq for row in rows}]
-            raise
         except REFUSALS as error:
+            self._unsent = unsent
             if len(rows) == 1:
-                self._refuse(rows[0], error)
+                self._refuse(rows[0].seq, rows[0].task, rows[0].type, error)
                 return
             self._send_together(rows[: len(rows) // 2])
             self._send_together([row for row in rows[len(rows) // 2 :] if row.queue not in self._full])
             return
+        except TqError as error:
+            if not _may_have_arrived(error):
+                self._unsent = unsent
+            raise
         for row, own in zip(rows, [items] if is_whole(rows[0].data) else [[item] for item in items], strict=True):
-            self._judge(row, own)
+            self._note_outcome(row, own)
 
-    def _judge(self, row: Row, items: Sequence[Submitted]) -> None:
+    def _note_outcome(self, row: Row, items: Sequence[Submitted]) -> None:
         if all(item.error is None for item in items):
-            self._done.append(row.seq)
+            self._done.append(row)
             self._patience_ms.pop(row.queue, None)
             return
+        if row.is_new:
+            self._unsent.append(row)
         error = items[to_blame(items)].error
         assert error is not None
         if isinstance(error, Backpressure):
@@ -355,63 +450,48 @@ class Relay:
                 wait_ms = self._patience_ms.get(row.queue, PATIENCE_MS)
                 self._patience_ms[row.queue] = min(2 * wait_ms, PATIENCE_MS_MAX)
                 self._full[row.queue] = self._clock.wall_ms() + wait_ms
-                self._tell(f"queue {row.queue} is full: its tasks wait")
-        elif not (self._full and error.detail.get("field") == "depends_on"):  # else on one that waits
-            self._refuse(row, error)
+                if self._is_due(f"queue {row.queue}"):
+                    log.warning("queue %s is full, so its tasks wait in the outbox. Retrying", printable(row.queue))
+        elif not (self._full and error.detail.get("field") == "depends_on"):  # Its parent may be in a full queue.
+            self._refuse(row.seq, row.task, row.type, error)
 
-    def _refuse(self, row: Row, error: TqError) -> None:
-        self._refused[row.seq] = f"{error.code}: {error.message}"
+    def _refuse(self, seq: int, task: object, kind: object, error: TqError) -> None:
+        message = printable(error.message)
+        self._refused[seq] = f"{error.code}: {message}"
         log.error(
-            "task %s (%s) was refused, and stays in the outbox as row %d: %s. --retry %d sends it again, --drop %d "
-            "removes it",
-            row.task, row.type, row.seq, error.message, row.seq, row.seq,
+            "task %s (%s) was rejected and stays in the outbox as row %d: %s. Send it again with `--retry %d`, or "
+            "delete it with `--drop %d`",
+            printable(task), printable(kind), seq, message, seq, seq,
         )  # fmt: skip
 
     def _without_forgotten(self, rows: list[Row]) -> list[Row]:
-        """Settles those that may have run, and that brokers would not know again."""
+        """Settle the rows that were first sent so long ago that the brokers might not recognize a duplicate."""
         if all(row.is_new for row in rows):
             return rows
         since_ms = self._clock.wall_ms() - _memory_window_ms(self._client, SEND_S) * 9 // 10
         for row in [row for row in rows if row.sent_ms < since_ms]:
             try:
                 self._client.get(row.task, parts=0, timeout=SEND_S)
-            except NotFound as error:
+            except (NotFound, InvalidRequest, PermissionDenied) as error:
                 if not error.detail.get("purged"):
-                    why = "it was sent before, nobody knows whether it arrived, and brokers may have forgotten it since"
-                    self._refuse(row, InvalidRequest(f"it may have run: {why}"))
+                    why = f"it was sent long ago, and the brokers cannot confirm that it arrived ({error.message})"
+                    self._refuse(row.seq, row.task, row.type, InvalidRequest(f"it may have run: {why}"))
                     continue
-            self._done.append(row.seq)
+            self._done.append(row)
         return [row for row in rows if row.sent_ms >= since_ms]
 
-    # ---- small things --------------------------------------------------------------------------------
 
-    def _leave(self) -> None:
-        """The next relay need not wait for the lease."""
-        try:
-            if self._is_holder or self._done or self._refused or self._unsent:
-                with self._database.transaction():
-                    self._settle()
-                    self._hold_until(0)
-                self._is_holder = False
-            self._forget()
-        except self._database.errors as error:
-            log.warning("the database cannot be asked, so the last batch will be sent again: %s", error)
-        self._database.close()
-
-    def _tell(self, text: str, *, is_counted: bool = False) -> None:
-        """Once, and then now and again. is_counted: and how much waits."""
-        now_ms = self._clock.monotonic_ms()
-        if text.partition(":")[0] == self._told[0] and now_ms - self._told[1] < TELL_MS:
-            return
-        self._told = (text.partition(":")[0], now_ms)
-        count = ""
-        if is_counted:
-            try:
-                count = f"; {waiting(self._database)}"
-            except self._database.errors:  # it will be told of
-                pass
-        log.warning("%s%s. Trying again", text, count)
+def _may_have_arrived(error: TqError) -> bool:
+    if isinstance(error, BrokerUnavailable):
+        return bool(error.detail.get("sent"))
+    return isinstance(error, ProtocolError | InternalError)
 
 
-def _listed(seqs: Sequence[int]) -> str:
-    return ", ".join(map(str, seqs))
+def _matching(rows: Sequence[Row]) -> str:
+    """Return a condition for these rows. After a failover or a restore, their numbers may belong to newer rows."""
+    times = sorted({row.created_ms for row in rows})
+    return f"seq IN ({_listed(row.seq for row in rows)}) AND created_ms IN ({_listed(times)})"
+
+
+def _listed(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, numbers))

@@ -1,23 +1,10 @@
-"""The outbox. On PostgreSQL a commit with rows wakes the relays."""
+"""Create the outbox tables."""
 
 from __future__ import annotations
 
 from typing import Any, ClassVar
 
 from django.db import migrations, models
-
-from tq.contrib.outbox.tables import NOTIFY
-
-
-def notify(_apps: Any, schema_editor: Any) -> None:
-    if schema_editor.connection.vendor == "postgresql":
-        for statement in NOTIFY:
-            schema_editor.execute(statement, None)
-
-
-def hush(_apps: Any, schema_editor: Any) -> None:
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute("DROP FUNCTION IF EXISTS tq_outbox_notify CASCADE", None)
 
 
 class Migration(migrations.Migration):  # type: ignore[misc]
@@ -47,5 +34,4 @@ class Migration(migrations.Migration):  # type: ignore[misc]
             ],
             options={"db_table": "tq_outbox"},
         ),
-        migrations.RunPython(notify, hush),
     ]

@@ -1,52 +1,62 @@
-"""``manage.py tq_outbox``: send what this project has submitted in its transactions."""
+"""``manage.py tq_outbox``: send the tasks that this project has submitted in its transactions."""
 
 from __future__ import annotations
 
-from argparse import ArgumentParser
+from argparse import SUPPRESS, ArgumentParser
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db import DEFAULT_DB_ALIAS
 
 from tq.client.blocking import Client
-from tq.contrib.django.outbox import alias_here
 from tq.contrib.django.outbox_relay import DjangoDatabase, client_of
 from tq.contrib.outbox import Relay, desk
 from tq.errors import TqError
-from tq.logs import FORMATS, LEVELS
 
 
 class Command(BaseCommand):  # type: ignore[misc]
     help = "Send the tasks that wait in the outbox to the brokers, until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        # Values are validated in `handle`: argparse would quote a misplaced database address with its password, and
+        # `call_command` bypasses argparse for keyword arguments.
         add = parser.add_argument
-        add("--database", metavar="ALIAS", help="Which one has the outbox (default: the setting TQ_OUTBOX).")
-        add("--backend", metavar="ALIAS", default="default", help="Whose brokers: of TASKS (default: %(default)s).")
-        add("--brokers", metavar="HOST:PORT,...", help="Instead of those of the backend (default without: TQ_BROKERS).")
-        add("--once", action="store_true", help="Send what is there, and end.")
-        add("--status", action="store_true", help="Show what waits and what was refused, and end.")
-        add("--retry", metavar="ROW|all", type=desk.row, help="Let a refused task be sent again, and end.")
-        add("--drop", metavar="ROW|all", type=desk.row, help="Remove a refused task, and end.")
-        add("--log-level", metavar="LEVEL", choices=tuple(LEVELS), default="info", help="default: %(default)s")
-        add("--log-format", choices=FORMATS, default="text", help="default: %(default)s")
+        add("args", nargs="*", help=SUPPRESS)
+        add("--database", metavar="ALIAS", help="The database with the outbox (default: the TQ_OUTBOX setting).")
+        add("--backend", metavar="ALIAS", default="default", help="The TASKS backend to send to (default: default).")
+        add("--brokers", metavar="HOST:PORT,...", help="Send to these brokers instead of the backend's or TQ_BROKERS.")
+        add("--once", action="store_true", help="Send the waiting tasks and exit.")
+        add("--status", action="store_true", help="Show waiting and rejected tasks and exit.")
+        add("--retry", metavar="ROW|all", help="Queue a rejected task for sending again and exit.")
+        add("--drop", metavar="ROW|all", help="Delete a rejected task and exit.")
+        add("--log-level", metavar="LEVEL", default="info", help="debug, info, warning or error (default: info).")
+        add("--log-format", metavar="text|json", default="text", help="The log format (default: text).")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        database = DjangoDatabase(options["database"] or alias_here() or DEFAULT_DB_ALIAS)
+        if args:
+            raise CommandError("tq_outbox takes no positional arguments. Select a database with `--database ALIAS`")
         try:
-            if options["status"]:
-                self.stdout.write(desk.report(database).text())
-            elif options["retry"] is not None:
-                self.stdout.write(f"to be sent again: {desk.retry(database, options['retry'])}")
-            elif options["drop"] is not None:
-                self.stdout.write(f"removed: {desk.drop(database, options['drop'])}")
-            else:
-                relay = Relay(
-                    database, Client(options["brokers"]) if options["brokers"] else client_of(options["backend"])
-                )
-                if options["once"]:
-                    relay.send()
-                else:
-                    desk.serve(relay, options["log_level"], options["log_format"])
+            self._handle(options)
         except TqError as error:
             raise CommandError(error.message) from error
+
+    def _handle(self, options: dict[str, Any]) -> None:
+        retry, drop = (
+            desk.row(f"--{name}", None if options[name] is None else str(options[name])) for name in ("retry", "drop")
+        )
+        actions = {"--once": options["once"], "--status": options["status"]}
+        actions |= {"--retry": retry is not None, "--drop": drop is not None}
+        desk.check_options(actions, options["log_level"], options["log_format"])
+        database = DjangoDatabase(options["database"])
+        target = client_of(options["backend"])
+        if options["brokers"] is not None:
+            target = Client(options["brokers"])
+        if options["status"]:
+            self.stdout.write(desk.report(database).text())
+        elif retry is not None:
+            self.stdout.write(f"to be sent again: {desk.retry(database, retry)}")
+        elif drop is not None:
+            self.stdout.write(f"removed: {desk.drop(database, drop)}")
+        elif options["once"]:
+            Relay(database, target).send()
+        else:
+            desk.serve(Relay(database, target), options["log_level"], options["log_format"])

@@ -1,0 +1,66 @@
+"""Keeps database passwords out of messages.
+
+A password with an unescaped delimiter is parsed as part of the host, port or database name, and drivers quote those in
+their errors. Masking the parsed password is therefore not enough: such addresses are rejected without being quoted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+MASK: Final = "..."
+SECRET_PARAMETERS: Final = ("password", "sslpassword", "oauth_client_secret")
+
+# As in libpq, the user and password end at the first "@" that precedes any "/".
+_URL: Final = re.compile(r"(?P<scheme>[^:]*://)(?:(?P<user>[^:@/]*)(?P<password>:[^@/]*)?@)?(?P<location>[^?]*)")
+_IN_TEXT: Final = re.compile(r"(://[^\s:/]*:)\S+(?=@)|(password\s*=\s*)\S+", re.IGNORECASE)
+_PARAMETER: Final = re.compile(r"(password|pwd)\s*=", re.IGNORECASE)
+
+
+def shown(url: str) -> str:
+    """Return a valid database address without its password and, except for SQLite, without its parameters."""
+    if url.lower().startswith("sqlite"):
+        return redact(url, ())
+    parts = _URL.match(url)
+    if parts is None:
+        return MASK
+    user = "" if parts["user"] is None else parts["user"] + (f":{MASK}@" if parts["password"] else "@")
+    return parts["scheme"] + user + parts["location"]
+
+
+def quoted(value: object) -> str:
+    """Quote an invalid argument, unless it might be a database address that was passed in the wrong place."""
+    if isinstance(value, str):
+        return repr(value) if re.fullmatch(r"[\w .,+-]{0,40}", value) else "(hidden, because it may contain a password)"
+    return repr(value) if value is None or isinstance(value, int | float) else f"(of type {type(value).__name__})"
+
+
+def is_misparsed(parameters: Mapping[str, str]) -> bool:
+    """Return whether libpq's connection parameters contain a piece of a password where none can be valid."""
+    hosts = [host for host in parameters.get("host", "").split(",") if not host.startswith(("/", "@"))]
+    return (
+        any(re.search(r"[@&=;\s]", host) for host in hosts)
+        or not re.fullmatch(r"[0-9,\s]*", parameters.get("port", ""))
+        or any(_PARAMETER.search(value) for name, value in parameters.items() if name not in SECRET_PARAMETERS)
+    )
+
+
+def is_ambiguous(url: str) -> bool:
+    """Return whether an "@" after the user name could be the real end of a password that contains "/" or "@"."""
+    parts = _URL.match(url)
+    return parts is not None and "@" in parts["location"]
+
+
+def secrets_of(parameters: Mapping[str, Any]) -> list[str]:
+    return [str(parameters[name]) for name in SECRET_PARAMETERS if parameters.get(name)]
+
+
+def redact(text: str, secrets: Iterable[str]) -> str:
+    """Mask the given secrets, and everything that has the form of a password in an address."""
+    for secret in sorted(filter(None, secrets), key=len, reverse=True):
+        # A short password also occurs inside ordinary words, where masking it would reveal it.
+        pattern = re.escape(secret) if len(secret) >= 8 else rf"(?<!\w){re.escape(secret)}(?!\w)"
+        text = re.sub(pattern, MASK, text)
+    return _IN_TEXT.sub(lambda found: (found[1] or found[2]) + MASK, text)

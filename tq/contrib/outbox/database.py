@@ -1,0 +1,90 @@
+"""The interface through which the relay and the outbox commands use a database."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import attrs
+
+from tq.errors import ConfigError
+from tq.times import span
+from tq.world import RealClock
+
+
+class Database(ABC):
+    """A database with outbox tables. It connects on first use, and again after ``close``.
+
+    Attributes:
+        errors: the exceptions that mean that a database operation failed.
+        how_to_create: the command that creates the tables, for error messages.
+    """
+
+    errors: tuple[type[Exception], ...]
+    how_to_create = "tq outbox DATABASE --create"
+
+    @abstractmethod
+    def run(self, sql: str, *values: Any) -> list[Any]:
+        """Execute a statement with ``?`` placeholders and return its rows, if any."""
+
+    @abstractmethod
+    def transaction(self) -> AbstractContextManager[None]:
+        """Open a transaction that commits at the end of the block."""
+
+    def reading(self) -> AbstractContextManager[None]:
+        """Open a block for queries, which must not take a write lock."""
+        return nullcontext()
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @property
+    def is_postgresql(self) -> bool:
+        return False
+
+    def redact(self, text: str) -> str:
+        """Remove this database's passwords from a driver's message."""
+        return text
+
+    def describe(self, error: Exception) -> str:
+        """Describe one of ``errors`` in a single line that contains no password."""
+        reason = " ".join(self.redact(str(error)).split())
+        if is_missing_table(error):
+            return f"this database has no outbox tables. Run `{self.how_to_create}` to create them ({reason})"
+        return f"cannot access the outbox database: {reason}"
+
+
+def is_missing_table(error: Exception) -> bool:
+    # Django wraps the driver's error, which is the one with the SQLSTATE.
+    states = {getattr(one, name, None) for one in (error, error.__cause__) for name in ("sqlstate", "pgcode")}
+    return "42P01" in states or "no such table" in str(error)
+
+
+@contextmanager
+def using(database: Database) -> Iterator[None]:
+    """Convert database errors to ConfigError, and close the connection at the end of the block."""
+    try:
+        yield
+    except database.errors as error:
+        raise ConfigError(database.describe(error)) from None  # A traceback would print the unredacted cause.
+    finally:
+        database.close()
+
+
+@attrs.frozen
+class Waiting:
+    """The number of rows that wait to be sent, and the age of the oldest in seconds."""
+
+    count: int
+    oldest: float
+
+    def __str__(self) -> str:
+        return f"{self.count:,} waiting" + (f", the oldest for {span(round(self.oldest))}" if self.count else "")
+
+
+def waiting(database: Database) -> Waiting:
+    ((count, first_ms),) = database.run("SELECT COUNT(*), MIN(created_ms) FROM tq_outbox WHERE error IS NULL")
+    # The minimum is NULL without rows, and can have any type in a corrupt SQLite table.
+    return Waiting(count, max(0, RealClock().wall_ms() - first_ms) / 1000 if isinstance(first_ms, int) else 0.0)

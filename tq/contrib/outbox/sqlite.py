@@ -1,0 +1,50 @@
+"""An outbox in an SQLite file."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from urllib.parse import quote
+
+from tq.contrib.outbox.database import Database
+
+
+def text_or_bytes(value: bytes) -> str | bytes:
+    """Decode a text column. SQLite's default raises for invalid UTF-8, so one corrupt row would fail every query."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value
+
+
+class Sqlite(Database):
+    errors = (sqlite3.Error,)
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self._connection: sqlite3.Connection | None = None
+
+    def run(self, sql: str, *values: Any) -> list[Any]:
+        if self._connection is None:
+            uri = f"file:{quote(os.fsencode(self.path))}?mode=rw"  # A mistyped path must not create a database.
+            self._connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+            self._connection.text_factory = text_or_bytes
+        return self._connection.execute(sql, values).fetchall()
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        self.run("BEGIN IMMEDIATE")
+        try:
+            yield
+            self.run("COMMIT")
+        except BaseException:
+            self.close()  # This rolls back, and unlike ROLLBACK it also works if SQLite has already done so.
+            raise
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
