@@ -13,6 +13,7 @@ import attrs
 from tq import logs
 from tq.contrib.outbox.addresses import quoted
 from tq.contrib.outbox.database import Database, Waiting, using, waiting
+from tq.contrib.outbox.destinations import split_type
 from tq.contrib.outbox.relay import Relay, log
 from tq.contrib.outbox.rows import printable
 from tq.errors import ConfigError, NotFound
@@ -93,7 +94,14 @@ def report(database: Database) -> Report:
         )
         holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
     listed = [
-        Refused(seq, printable(task), printable(kind), printable(queue), _seconds(created_ms), printable(error))
+        Refused(
+            seq,
+            printable(task),
+            printable(split_type(str(kind))[0]),
+            printable(queue),
+            _seconds(created_ms),
+            printable(error),
+        )
         for seq, task, kind, queue, created_ms, error in rows
     ]
     return Report(found.count, found.oldest, refused, listed, printable(holders[0][0]) if holders else None)

@@ -33,7 +33,9 @@ from tq.client.kept import is_whole, memory_window_ms, send
 from tq.client.models import Submitted
 from tq.client.submits import to_blame
 from tq.contrib.outbox.addresses import quoted
+from tq.contrib.outbox.conflicts import is_obsolete
 from tq.contrib.outbox.database import Database, is_missing_table, using, waiting
+from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, foreign_row_message, split_type
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
 from tq.contrib.outbox.rows import COLUMNS, Row, printable
 from tq.contrib.outbox.tables import open_database
@@ -41,6 +43,7 @@ from tq.errors import (
     Backpressure,
     BrokerUnavailable,
     ConfigError,
+    Conflict,
     InternalError,
     InvalidRequest,
     NotFound,
@@ -118,6 +121,8 @@ class Relay:
         self._unsent: list[Row] = []  # rows whose mark must be removed
         self._full: dict[str, int] = {}  # full queues, and until when they are skipped
         self._patience_ms: dict[str, int] = {}  # how long each of them is skipped next time
+        self._destinations = Destinations()
+        self._foreign: dict[str, int] = {}  # `type` values of rows for other clusters, and until when they are skipped
         self._broker_failures = 0  # consecutive failures
         self._is_failing = False
         self._is_schema_checked = False
@@ -309,6 +314,7 @@ class Relay:
         rows = self._without_corrupt(found, now_ms)
         self._unsent = [row for row in rows if row.is_new]
         try:
+            rows = self._without_foreign(rows)
             self._send(self._without_forgotten(rows))
         except TqError:
             with self._database.transaction():
@@ -325,15 +331,23 @@ class Relay:
         """Check, without writing, whether a row can be sent and no other relay holds the lease."""
         now_ms = self._clock.wall_ms()
         self._full = {queue: until_ms for queue, until_ms in self._full.items() if until_ms > now_ms}
+        self._foreign = {kind: until_ms for kind, until_ms in self._foreign.items() if until_ms > now_ms}
         other_relay = "SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder <> ? AND until_ms BETWEEN ? AND ?"
         query = (
             f"SELECT seq FROM tq_outbox WHERE NOT EXISTS ({other_relay}) AND {self._sendable()} ORDER BY seq LIMIT 1"
         )
         with self._database.reading():
-            return bool(self._database.run(query, self._name, now_ms, now_ms + 2 * LEASE_MS, *self._full))
+            return bool(self._database.run(query, self._name, now_ms, now_ms + 2 * LEASE_MS, *self._skipped()))
 
     def _sendable(self) -> str:
-        return "error IS NULL" + (f" AND queue NOT IN ({', '.join('?' * len(self._full))})" if self._full else "")
+        """Return the condition for rows that can be sent now. Its parameters are ``_skipped()``."""
+        skipped = {"queue": self._full, "type": self._foreign}
+        return "error IS NULL" + "".join(
+            f" AND {column} NOT IN ({', '.join('?' * len(values))})" for column, values in skipped.items() if values
+        )
+
+    def _skipped(self) -> list[str]:
+        return [*self._full, *self._foreign]
 
     def _has_lease(self) -> bool:
         run, now_ms = self._database.run, self._clock.wall_ms()
@@ -370,7 +384,7 @@ class Relay:
         run = self._database.run
         sizes = run(
             f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._sendable()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
-            *self._full,
+            *self._skipped(),
         )
         taken: list[int] = []
         size = 0
@@ -441,10 +455,13 @@ class Relay:
             self._done.append(row)
             self._patience_ms.pop(row.queue, None)
             return
-        if row.is_new:
-            self._unsent.append(row)
         error = items[to_blame(items)].error
         assert error is not None
+        if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_S):
+            self._done.append(row)
+            return
+        if row.is_new:
+            self._unsent.append(row)
         if isinstance(error, Backpressure):
             if row.queue not in self._full:
                 wait_ms = self._patience_ms.get(row.queue, PATIENCE_MS)
@@ -461,8 +478,21 @@ class Relay:
         log.error(
             "task %s (%s) was rejected and stays in the outbox as row %d: %s. Send it again with `--retry %d`, or "
             "delete it with `--drop %d`",
-            printable(task), printable(kind), seq, message, seq, seq,
+            printable(task), printable(split_type(str(kind))[0]), seq, message, seq, seq,
         )  # fmt: skip
+
+    def _without_foreign(self, rows: list[Row]) -> list[Row]:
+        """Leave the rows for other clusters in the outbox, where the relays of those clusters find them."""
+        own = []
+        for row in rows:
+            destination = split_type(row.type)[1]
+            if self._destinations.accepts(self._client, destination):
+                own.append(row)
+                continue
+            self._foreign[row.type] = self._clock.wall_ms() + RECHECK_MS
+            if self._is_due(f"destination {destination}"):
+                log.warning("%s", foreign_row_message(printable(destination)))
+        return own
 
     def _without_forgotten(self, rows: list[Row]) -> list[Row]:
         """Settle the rows that were first sent so long ago that the brokers might not recognize a duplicate."""
