@@ -13,11 +13,12 @@ from typing import Any
 
 
 class SentryServer:
-    """events: those that have come, one after the other."""
+    """Collects error events and cron check-ins in the order of their arrival."""
 
     def __init__(self, port: int) -> None:
         self.dsn = f"http://key@127.0.0.1:{port}/1"
         self.events: SimpleQueue[dict[str, Any]] = SimpleQueue()
+        self.check_ins: SimpleQueue[dict[str, Any]] = SimpleQueue()
 
     def take(self, envelope: bytes) -> None:
         """A header, and then items: each a header with its length, and that many bytes."""
@@ -28,6 +29,8 @@ class SentryServer:
             size = head.get("length", rest.find(b"\n") % (len(rest) + 1))
             if head["type"] == "event":
                 self.events.put(json.loads(rest[:size]))
+            elif head["type"] == "check_in":
+                self.check_ins.put(json.loads(rest[:size]))
             rest = rest[size + 1 :]
 
 

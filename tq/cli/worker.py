@@ -110,6 +110,7 @@ def run(
     target = modules.name(module)
     if celery:
         os.environ["TQ_CELERY_APP"], target = target, "tq.contrib.under_celery.runner"
+        os.environ["TQ_CELERY_WORKER_NAME"] = name or ""
     options = Options(
         target,
         brokers=addresses,

@@ -18,21 +18,24 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-import attrs
 from opentelemetry import propagate, trace
 from opentelemetry.context import Context as Carried
+from opentelemetry.context import attach, detach
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 
-from tq import limits
 from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
 from tq.client.steps import T, Verb
+from tq.contrib.propagation import with_context
 from tq.errors import TqError
-from tq.verdicts import RetryAfter, Snooze, Verdict
+from tq.verdicts import RetryAfter, Snooze, Verdict, deciding
 from tq.version import VERSION
+from tq.worker.attempts.failure import Failure
 from tq.worker.context import Context
-from tq.worker.middleware import Middleware
+from tq.worker.middleware import Observer, is_suspended
+from tq.worker.process_state import telemetry
+from tq.world import RealClock
 
 SYSTEM = "tq"
 
@@ -46,21 +49,10 @@ def _attributes(type: str, queue: str, operation: str, **more: Any) -> dict[str,
     }  # fmt: skip
 
 
-def _with_room(headers: dict[str, str], context: dict[str, str]) -> dict[str, str]:
-    """What does not fit beside the headers of the task stays here, baggage of some kilobytes
-    perhaps: tracing makes no submit fail."""
-    size = sum(map(_size, headers.items()))
-    for name in sorted(context, key=lambda name: name != "traceparent"):
-        before = _size((name, headers[name])) if name in headers else 0
-        more = _size((name, context[name])) - before
-        if size + more <= limits.HEADERS_BYTES_MAX:
-            headers[name] = context[name]
-            size += more
-    return headers
-
-
-def _size(header: tuple[str, str]) -> int:
-    return sum(len(text.encode()) for text in header)
+def _tracer(provider: trace.TracerProvider | None) -> trace.Tracer:
+    if provider is not None:
+        telemetry.register(provider)
+    return trace.get_tracer("tq", VERSION, provider)
 
 
 _SENDING: ContextVar[list[Span] | None] = ContextVar("tq_sending", default=None)
@@ -74,7 +66,7 @@ class TracingClient(ClientMiddleware):
     """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
-        self._tracer = trace.get_tracer("tq", VERSION, tracer_provider)
+        self._tracer = _tracer(tracer_provider)
 
     def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
         """A span lasts until the broker has answered. Where no answer comes, it says why."""
@@ -110,8 +102,7 @@ class TracingClient(ClientMiddleware):
             return spec
         context: dict[str, str] = {}
         propagate.inject(context, trace.set_span_in_context(span))
-        headers = _with_room(dict(spec.headers or {}), context)
-        return attrs.evolve(spec, headers=headers) if headers else spec
+        return with_context(spec, context)
 
     def after_submit(self, spec: TaskSpec, submitted: Submitted) -> None:
         """The span, and that of the caller, learn the id, or the refusal."""
@@ -133,48 +124,73 @@ def _fail(span: Span, error: BaseException) -> None:
     span.set_status(Status(StatusCode.ERROR, f"{kind.__name__}: {error}"))
 
 
-class TracingWorker(Middleware):
-    """A span for each attempt.
+class TracingWorker(Observer):
+    """Worker middleware that records a span for each attempt and restores the submitter's context, such as baggage.
+
+    If the attempt cannot record its own span, for example because its process was killed, the worker records one.
 
     Args:
-        child: an attempt belongs to the trace of its submit, instead of being linked to it.
-        tracer_provider: the global one unless given.
+        child: make the attempt a child of the submission's span instead of linking to it.
+        tracer_provider: defaults to the global provider.
     """
 
     def __init__(self, *, child: bool = False, tracer_provider: trace.TracerProvider | None = None) -> None:
-        self._tracer = trace.get_tracer("tq", VERSION, tracer_provider)
+        self._tracer = _tracer(tracer_provider)
         self._is_child = child
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
-        with self._span(ctx):
+        with self._attempt(ctx):
             return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        with self._span(ctx):
+        with self._attempt(ctx):
             return await call_next()
 
+    def failed_inside(self, failure: Failure) -> None:
+        span = trace.get_current_span()
+        span.add_event("exception", {"exception.type": failure.type, "exception.message": failure.message})
+        span.set_attribute("error.type", failure.type)
+        span.set_status(Status(StatusCode.ERROR, f"{failure.type}: {failure.message}"))
+
+    def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
+        if not saw_error:  # otherwise the attempt already has a span with an error
+            with self._span(failure.context, (RealClock().wall_ms() - failure.duration_ms) * 1_000_000):
+                self.failed_inside(failure)
+
     @contextmanager
-    def _span(self, ctx: Context) -> Iterator[Span]:
-        sender = propagate.extract(ctx.headers)
-        sent = trace.get_current_span(sender).get_span_context()
-        more: dict[str, Any] = (
-            {"context": sender} if self._is_child else {"links": [Link(sent)] if sent.is_valid else []}
-        )
+    def _attempt(self, ctx: Context) -> Iterator[None]:
+        with self._span(ctx) as span:
+            try:
+                yield
+            except BaseException as error:
+                if is_suspended(ctx):
+                    span.add_event("suspended")
+                elif isinstance(deciding(error), Snooze):
+                    span.add_event("snoozed")
+                else:
+                    if not isinstance(error, Verdict) or isinstance(error, RetryAfter):
+                        span.record_exception(error)
+                    _fail(span, error)
+                raise
+
+    @contextmanager
+    def _span(self, ctx: Context, start_ns: int | None = None) -> Iterator[Span]:
+        carried = propagate.extract(ctx.headers, Carried())
+        links = []
+        if not self._is_child:
+            sent = trace.get_current_span(carried).get_span_context()
+            links = [Link(sent)] if sent.is_valid else []
+            carried = trace.set_span_in_context(trace.INVALID_SPAN, carried)
         attributes = _attributes(
             ctx.type, ctx.queue, "process",
             **{"messaging.message.id": ctx.id, "tq.task.attempt": ctx.attempt, "tq.task.fence": str(ctx.fence)},
         )  # fmt: skip
-        with self._tracer.start_as_current_span(
-            f"process {ctx.queue}", kind=SpanKind.CONSUMER, attributes=attributes, record_exception=False,
-            set_status_on_exception=False, **more,
-        ) as span:  # fmt: skip
-            try:
+        token = attach(carried)
+        try:
+            with self._tracer.start_as_current_span(
+                f"process {ctx.queue}", kind=SpanKind.CONSUMER, attributes=attributes, links=links, start_time=start_ns,
+                record_exception=False, set_status_on_exception=False,
+            ) as span:  # fmt: skip
                 yield span
-            except Snooze:
-                span.add_event("snoozed")
-                raise
-            except BaseException as error:
-                if not isinstance(error, Verdict) or isinstance(error, RetryAfter):
-                    span.record_exception(error)
-                _fail(span, error)
-                raise
+        finally:
+            detach(token)

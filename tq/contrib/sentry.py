@@ -1,65 +1,129 @@
-"""Failures of tasks in Sentry, each once and with its task.
+"""Error reporting with Sentry, for versions 2 and 3 of ``sentry-sdk``.
 
     sentry_sdk.init(dsn=...)
-    app = App(worker_middleware=[SentryWorker()])
+    app = App(middleware=[SentryClient()], worker_middleware=[SentryWorker()])
 
-An event has the task's id, type, queue and attempt as tags, and what the task has logged as breadcrumbs. Reported is
-what the task does not get over by itself: an error after which it runs again is not, unless you want that
-(``retried=True``).
-
-Requires the Sentry SDK: ``pip install sentry-sdk``. Nothing is sent until you call ``sentry_sdk.init``.
+Each event has the task's ID, type, queue and attempt as tags. An error is reported only if the task will not be
+retried, unless you pass ``retried=True``. Nothing is sent until you call ``sentry_sdk.init``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 import sentry_sdk
 from sentry_sdk.utils import event_from_exception
 
+from tq.client.middleware import ClientMiddleware
+from tq.client.specs import TaskSpec
+from tq.contrib.propagation import with_context
 from tq.verdicts import Snooze, deciding
+from tq.worker.attempts.failure import Failure
 from tq.worker.context import Context
-from tq.worker.middleware import Middleware
+from tq.worker.middleware import Observer, is_suspended
+
+TRACE_HEADER: Final = "sentry-trace"
+IS_SDK_2: Final = sentry_sdk.VERSION.startswith("2.")
 
 
-class SentryWorker(Middleware):
-    """Put it first, so that it sees what other middleware raises.
+class SentryClient(ClientMiddleware):
+    """Client middleware that stores the caller's Sentry trace in the task's headers.
+
+    ``SentryWorker`` continues that trace, so Sentry links a task's errors to the request that submitted it.
+    """
+
+    def before_submit(self, spec: TaskSpec) -> TaskSpec:
+        if TRACE_HEADER in (spec.headers or {}) or not sentry_sdk.get_client().is_active():
+            return spec
+        return with_context(spec, dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers()))
+
+
+class SentryWorker(Observer):
+    """Worker middleware that reports failed tasks to Sentry.
+
+    It also reports timeouts, crashed child processes and failures outside the handler, such as a result that is too
+    large. Put it first in the list, so that it receives the exceptions of other middleware with their stack traces.
 
     Args:
-        retried: report also an error after which the task runs again.
+        retried: also report errors after which the task is retried.
     """
 
     def __init__(self, *, retried: bool = False) -> None:
         self._reports_retried = retried
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
-        with self._scope(ctx):
+        with self._reporting(ctx):
             return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        with self._scope(ctx):
+        with self._reporting(ctx):
             return await call_next()
 
+    def failed_inside(self, failure: Failure) -> None:
+        if self._reports_retried or not failure.will_retry:
+            error = {"type": failure.type, "value": failure.message, "mechanism": _mechanism()}
+            # Without a stack trace, Sentry would group the failures of all task types into one issue.
+            fingerprint = ["tq", failure.type, failure.context.type]
+            sentry_sdk.capture_event({"level": "error", "exception": {"values": [error]}, "fingerprint": fingerprint})
+
+    def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
+        with _task_scope(failure.context):
+            self.failed_inside(failure)
+
     @contextmanager
-    def _scope(self, ctx: Context) -> Iterator[None]:
-        with sentry_sdk.isolation_scope() as scope:
-            scope.clear_breadcrumbs()
-            scope.set_transaction_name(ctx.type, source="task")
-            tags = {"id": ctx.id, "type": ctx.type, "queue": ctx.queue, "attempt": ctx.attempt}
-            for name, value in tags.items():
-                scope.set_tag(f"task_{name}", value)
-            scope.set_context("task", {**tags, "max_attempts": ctx.max_attempts, "crashes": ctx.crashes})
+    def _reporting(self, ctx: Context) -> Iterator[None]:
+        with _task_scope(ctx):
             try:
                 yield
             except BaseException as error:
                 if self._is_reported(ctx, error):
-                    event, hint = event_from_exception(error, mechanism={"type": "tq", "handled": False})
-                    sentry_sdk.capture_event(event, hint=hint)
+                    _capture(error)
                 raise
 
     def _is_reported(self, ctx: Context, error: BaseException) -> bool:
-        if isinstance(deciding(error), Snooze) or ctx.lost or (ctx.cancelled and not isinstance(error, Exception)):
-            return False  # no failure; or another worker has the task; or it was told to stop
+        was_stopped = ctx.cancelled and not isinstance(error, Exception)
+        if was_stopped or ctx.lost or is_suspended(ctx) or isinstance(deciding(error), Snooze):
+            return False
         return self._reports_retried or not ctx.will_retry(error)
+
+
+@contextmanager
+def _task_scope(ctx: Context) -> Iterator[None]:
+    with sentry_sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        scope.set_new_propagation_context()
+        if TRACE_HEADER in ctx.headers:
+            sentry_sdk.continue_trace(ctx.headers)
+        scope.set_transaction_name(ctx.type, source="task")
+        tags = {"id": ctx.id, "type": ctx.type, "queue": ctx.queue, "attempt": ctx.attempt}
+        for name, value in tags.items():
+            scope.set_tag(f"task_{name}", value)
+        scope.set_context("task", {**tags, "max_attempts": ctx.max_attempts, "crashes": ctx.crashes})
+        scope.add_event_processor(_without_tq_variables)
+        yield
+
+
+def _capture(error: BaseException) -> None:
+    # Version 2 ignores the privacy options unless they are passed. Version 3 reads them from the client.
+    options: dict[str, Any] = {"client_options": sentry_sdk.get_client().options} if IS_SDK_2 else {}
+    event, hint = event_from_exception(error, mechanism=_mechanism(), **options)
+    sentry_sdk.capture_event(event, hint=hint)
+
+
+def _mechanism() -> dict[str, Any]:
+    return {"type": "tq", "handled": False}
+
+
+def _without_tq_variables(event: Any, _hint: Any) -> Any:
+    """Remove the local variables of tq's frames.
+
+    Sentry scrubs secrets by variable name. These frames hold the same arguments under names such as ``payload``.
+    """
+    for kind in ("exception", "threads"):
+        for value in event.get(kind, {}).get("values", ()):
+            for frame in (value.get("stacktrace") or {}).get("frames", ()):
+                if (frame.get("module") or "").startswith("tq."):
+                    frame.pop("vars", None)
+    return event

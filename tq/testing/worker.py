@@ -33,7 +33,7 @@ from tq.worker.attempts.job import Job
 from tq.worker.context import working
 from tq.worker.core import Settings, State, WorkerCore
 from tq.worker.handlers import Handlers
-from tq.worker.middleware import check, dressed
+from tq.worker.middleware import check, dressed, notifier
 from tq.worker.resources import make, plan
 
 DRAIN_S: Final = 30.0
@@ -83,7 +83,8 @@ class Worker:
         self.writes: Writes | None = None
         self._stack = ExitStack()
         self._held: list[tuple[BatonLoop, Held]] = []
-        handlers = self._dress(*parts_of(app))
+        bare, layers, factories = parts_of(app)
+        handlers = self._dress(bare, layers, factories)
         self._types = handlers.types
         self._queues = list(queues)
         brokers = parse(world.addresses)
@@ -95,6 +96,7 @@ class Worker:
         )  # fmt: skip
         random = world.random.fork()
         self.core = WorkerCore(settings, handlers, world.clock, random)
+        self.core.jobs.on_failure = notifier(layers)
         self._line = Line(
             world, name, f"tq-worker/{name}", Addresses(brokers), random.fork(),
             self.core.connected, self.core.received, self.core.disconnected,

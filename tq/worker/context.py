@@ -42,14 +42,16 @@ Noted = tuple[str, bytes | tuple[bytes], list[bytes]]
 
 class Aside:
     """What a handler says on the way. ``is_told``: the channel knows that there is a new word.
-    ``waits``: threads that wait for a checkpoint. ``logged``: None: nothing."""
+    ``waits``: threads that wait for a checkpoint. ``logged``: None: nothing.
+    ``seen``: the errors that observers have seen, as the middleware's position and the error's name."""
 
-    __slots__ = ("is_told", "logged", "waits", "word")
+    __slots__ = ("is_told", "logged", "seen", "waits", "word")
 
     def __init__(self) -> None:
         self.logged: Logged | None = None
         self.word: Word | None = None
         self.is_told = False
+        self.seen: list[tuple[int, str]] = []
         self.waits: list[saving.Wait] = []
 
 
@@ -216,7 +218,10 @@ class Context:
         For middleware that reports what nobody will mend by itself.
         """
         outcome, body = raised(error, self.gives_up)
-        return outcome != FAIL or not (body[1] or is_last(self))
+        if self.memory is not None and self.memory.waits.aside is not None:
+            return True
+        is_inherited = self.memory is not None and self.memory.waits.is_from_waits(error)
+        return outcome != FAIL or not (body[1] or is_inherited or is_last(self))
 
     @property
     def parents(self) -> tuple[Parent, ...]:

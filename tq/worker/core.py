@@ -52,7 +52,7 @@ from tq.errors import (
 from tq.protocol import messages as m
 from tq.protocol.outcomes import Item, Said, size_of
 from tq.protocol.peer import QUIET_MS, Life, Silence, rid_of
-from tq.words import Feature
+from tq.words import FAIL, Feature
 from tq.worker.attempts.asides import Asides
 from tq.worker.attempts.job import Job
 from tq.worker.attempts.jobs import Jobs, Statistics
@@ -629,6 +629,9 @@ class WorkerCore:
         else:
             self._note("an outcome was refused", values)
             self._reports.add([id, fence, *said])
+            job = self.jobs.held.get(fence)
+            if job is not None and outcome != FAIL:  # a rejected failure has been reported already
+                self.jobs.notify_failed(job, said[1])
 
     def _drop_refused(self, is_lost: Callable[[int], bool]) -> None:
         """Outcomes that waited for room until their leases were lost."""

@@ -31,15 +31,20 @@ Rejected: one ``around`` for both kinds (half of its calls would have to be awai
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
 import attrs
 
 from tq.errors import ConfigError
-from tq.verdicts import Stopped, Verdict
+from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
+from tq.words import FAIL
+from tq.worker.attempts.failure import Failure, OnFailure
+from tq.worker.attempts.outcomes import completed, name_of
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
+from tq.worker.log import get_log
 
 Function = Callable[[bytes, Context], Any]
 
@@ -71,6 +76,50 @@ class Middleware:
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
         """The same for ``async def`` handlers: ``await call_next()``."""
         return await call_next()
+
+
+class Observer(Middleware):
+    """Internal base for middleware that must see every failure: error reporting and tracing.
+
+    Many failures never pass through ``around`` as an exception: a killed process, a timeout, a rejected result. The
+    attempt records the errors that each observer has seen (``Aside.seen``), and the worker delivers the remaining ones.
+    An observer must not change results.
+    """
+
+    def failed_inside(self, failure: Failure) -> None:
+        """Handle a result that cannot be stored. Called before ``call_next()`` returns that result."""
+
+    def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
+        """Handle any other failure that ``around`` did not see. Called in the worker's main process, on its loop.
+
+        saw_error: ``around`` saw a different error in this attempt, such as ``Stopped`` after a timeout.
+        """
+
+
+def is_suspended(ctx: Context) -> bool:
+    """Return whether a durable task is unwinding in order to run again later, so that its exception is no failure."""
+    memory = ctx.memory
+    return memory is not None and (memory.waits.aside is not None or isinstance(memory.rows.failure, Stopped))
+
+
+def notifier(layers: Sequence[Middleware]) -> OnFailure | None:
+    """Return a function that delivers a failure to each observer that has not seen it, or None without observers."""
+    observers = [(index, layer) for index, layer in enumerate(layers) if isinstance(layer, Observer)]
+    variables = copy_context()  # the function may be called within the context of an unrelated task
+
+    def notify(failure: Failure) -> None:
+        seen = failure.context.aside.seen
+        for index, observer in observers:
+            if (index, failure.type) in seen:
+                continue
+            saw_error = any(other == index for other, _type in seen)
+            seen.append((index, failure.type))
+            try:
+                variables.copy().run(observer.failed_outside, failure, saw_error=saw_error)
+            except Exception:  # noqa: BLE001 - reporting an error must not stop the worker
+                get_log().exception("could not report a failed attempt", middleware=type(observer).__name__)
+
+    return notify if observers else None
 
 
 class MiddlewareFailed(Exception):
@@ -111,9 +160,50 @@ def dressed(handlers: Handlers, layers: Sequence[Middleware], values: Mapping[st
 
 def wrapped(function: Function, layers: Sequence[Middleware], *, is_async: bool) -> Function:
     """The handler within its layers."""
-    for layer in reversed(layers):
+    for index, layer in reversed(list(enumerate(layers))):
+        if isinstance(layer, Observer):
+            function = _observed(function, layers, index, is_async=is_async)
         function = _async_layer(layer, function) if is_async else _layer(layer, function)
     return function
+
+
+def _observed(inner: Function, layers: Sequence[Any], index: int, *, is_async: bool) -> Function:
+    """Wrap the function that the observer at ``index`` calls, and record the errors that the observer sees."""
+    around = "around_async" if is_async else "around"
+    is_result_final = all(isinstance(outer, Observer) or not _has(outer, around) for outer in layers[:index])
+
+    def raised(ctx: Context, error: BaseException) -> None:
+        decisive = deciding(error)
+        # These two can still end as a failure, which the observer cannot tell from the exception.
+        if not isinstance(decisive, Snooze) and not (isinstance(decisive, Fatal) and decisive.may_fit_elsewhere):
+            ctx.aside.seen.append((index, name_of(type(decisive))))
+
+    def returned(payload: bytes, ctx: Context, result: Any) -> Any:
+        if is_result_final and not ctx.cancelled and not is_suspended(ctx):
+            outcome, body = completed("", result)
+            if outcome == FAIL:
+                type_, message, _trace = body[0]
+                ctx.aside.seen.append((index, type_))
+                layers[index].failed_inside(Failure(ctx, payload, type_, message, will_retry=False))
+        return result
+
+    def run(payload: bytes, ctx: Context) -> Any:
+        try:
+            result = inner(payload, ctx)
+        except BaseException as error:
+            raised(ctx, error)
+            raise
+        return returned(payload, ctx, result)
+
+    async def arun(payload: bytes, ctx: Context) -> Any:
+        try:
+            result = await inner(payload, ctx)
+        except BaseException as error:
+            raised(ctx, error)
+            raise
+        return returned(payload, ctx, result)
+
+    return arun if is_async else run
 
 
 def _layer(layer: Middleware, inner: Function) -> Function:

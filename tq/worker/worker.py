@@ -42,8 +42,8 @@ from tq.worker.life.signals import LastResort, Signals
 from tq.worker.life.slots import Slots
 from tq.worker.life.watch import Loop, Watch
 from tq.worker.log import get_log
-from tq.worker.middleware import check, dressed
-from tq.worker.process_state import exits, forks
+from tq.worker.middleware import check, dressed, notifier
+from tq.worker.process_state import exits, forks, telemetry
 from tq.worker.process_state.surroundings import Shared
 from tq.worker.process_state.usage import Usage, rss_bytes
 from tq.worker.session.heartbeats import Beat, Heartbeats, say_last
@@ -129,6 +129,7 @@ class Worker:
         self._watch.start()
         with self._signals, exits.refused(), working():
             async with AsyncExitStack() as stack:
+                stack.callback(telemetry.flush)
                 stack.callback(self._watch.stop)
                 stack.callback(self._closing.disarm)
                 values = await self._make_resources(stack)
@@ -287,6 +288,7 @@ class Worker:
         clock, random, soon = self._clock, self._random, self._soon
         handlers = dressed(self._loaded.handlers, self._loaded.middleware, values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
+        core.jobs.on_failure = notifier(self._loaded.middleware)
         shell = self._shell = Shell(core, self._access, self._client, clock, random)
         core.asides.wake = shell.poke_from(soon)
         if self._is_signalled:

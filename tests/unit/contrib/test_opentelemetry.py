@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
-from tq import limits
+from tq import limits, sleep
 from tq.app.app import App
 from tq.client.blocking import Client
 from tq.client.specs import Retry, TaskSpec
@@ -167,3 +167,38 @@ def test_without_an_sdk_nothing_travels() -> None:
             assert handle.status().headers == {}
         with pytest.raises(NotFound):
             broker.client.get("0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
+
+
+def test_baggage_reaches_the_task_and_the_tasks_that_it_submits(traced: Traced) -> None:
+    seen = []
+
+    @traced.app.task
+    def relay(hops: int) -> None:
+        seen.append(baggage.get_baggage("tenant"))
+        if hops:
+            relay.submit(hops - 1).result()
+
+    with memory_broker() as broker, traced.app.use(broker.new_client(middleware=[TracingClient(traced.provider)])):
+        broker.worker(traced.app)
+        token = context.attach(baggage.set_baggage("tenant", "acme"))
+        handle = relay.options(headers={"baggage": "mine=1"}).submit(1)
+        context.detach(token)
+        handle.result(timeout=10)
+        relay.submit(0).result(timeout=10)
+        assert handle.status().headers["baggage"] == "mine=1,tenant=acme"
+    assert seen == ["acme", "acme", None]
+
+
+def test_a_suspension_is_not_an_error_but_a_rejected_result_is(traced: Traced) -> None:
+    @traced.app.task
+    def export() -> str:
+        sleep(3600)
+        return "x" * (limits.RESULT_BYTES_MAX + 1)
+
+    with memory_broker() as broker, traced.app.use(broker.new_client()):
+        broker.worker(traced.app)
+        with pytest.raises(TaskFailed):
+            export.submit().result(timeout=7200)
+    first, second = traced.spans(SpanKind.CONSUMER)
+    assert (first.status.status_code, [event.name for event in first.events]) == (StatusCode.UNSET, ["suspended"])
+    assert (second.status.status_code, (second.attributes or {})["error.type"]) == (StatusCode.ERROR, "ResultTooLarge")

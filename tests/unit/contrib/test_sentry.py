@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 import sentry_sdk
+import trio
+from sentry_sdk.transport import Transport
 
+from tq import limits, sleep
 from tq.app.app import App
 from tq.client.specs import Retry
-from tq.contrib.sentry import SentryWorker
+from tq.contrib.sentry import IS_SDK_2, SentryClient, SentryWorker
 from tq.errors import TaskFailed
 from tq.testing import memory_broker
 from tq.verdicts import Fatal, Snooze
-from tq.worker.context import current
+from tq.worker.context import Context, current
+from tq.worker.middleware import Middleware
 
 
 @pytest.fixture
@@ -60,3 +65,162 @@ def test_what_a_task_gets_over_is_reported_to_who_asks_for_it(
             with pytest.raises(TaskFailed):
                 fail.submit(how).result(timeout=10)
     assert (reported, snoozes) == (expected, [1])
+
+
+Events = list[dict[str, Any]]
+Init = Callable[..., Events]
+ONCE = Retry(max_attempts=1)
+TWICE = Retry(max_attempts=2, backoff_base=0)
+
+
+@pytest.fixture
+def init() -> Iterator[Init]:
+    """Initialize Sentry with the given options, and return the list that receives its events."""
+
+    def start(**options: Any) -> Events:
+        events: Events = []
+
+        class Collect(Transport):
+            def capture_envelope(self, envelope: Any) -> None:
+                events.extend(filter(None, [envelope.get_event()]))
+
+        sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Collect, default_integrations=False, **options)
+        return events
+
+    yield start
+    sentry_sdk.get_client().close()
+    sentry_sdk.get_global_scope().set_client(None)
+
+
+def summary(events: Events) -> list[tuple[str, int]]:
+    return [(event["exception"]["values"][-1]["type"], int(event["tags"]["task_attempt"])) for event in events]
+
+
+def run_to_failure(app: App, task: Any, *args: Any) -> None:
+    with memory_broker() as broker, app.use(broker.new_client()):
+        worker = broker.worker(app)
+        with pytest.raises(TaskFailed):
+            task.submit(*args).result(timeout=3600)
+        worker.stop()
+
+
+@pytest.mark.parametrize("has_variables", [False, True])
+def test_privacy_options_apply_to_task_arguments(init: Init, has_variables: bool) -> None:
+    if IS_SDK_2:
+        events = init(include_local_variables=has_variables)
+    else:
+        events = init(data_collection={"stack_frame_variables": has_variables})
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(retry=ONCE)
+    def log_in(user: str, password: str) -> None:
+        raise ValueError
+
+    run_to_failure(app, log_in, "ada".upper(), "hunter".upper())
+    assert summary(events) == [("ValueError", 1)]
+    assert ("ada".upper() in json.dumps(events)) == has_variables  # upper() keeps the source lines from matching
+    frames = events[0]["exception"]["values"][-1]["stacktrace"]["frames"]
+    assert not [frame for frame in frames if frame["module"].startswith("tq.") and "vars" in frame]
+
+
+@pytest.mark.parametrize("retried", [False, True])
+def test_a_suspension_is_not_an_error(init: Init, retried: bool) -> None:
+    events = init()
+    app = App(worker_middleware=[SentryWorker(retried=retried)])
+
+    @app.task(retry=ONCE)
+    def remind() -> None:
+        sleep(3600)
+
+    with memory_broker() as broker, app.use(broker.new_client()):
+        broker.worker(app)
+        remind.submit().result(timeout=7200)
+    assert events == []
+
+
+@pytest.mark.parametrize(("retried", "attempts"), [(False, [2]), (True, [1, 2])])
+def test_a_timeout_is_reported_like_an_exception(init: Init, retried: bool, attempts: list[int]) -> None:
+    events = init()
+    app = App(worker_middleware=[SentryWorker(retried=retried)])
+
+    @app.task(retry=TWICE, timeout=5)
+    async def hang() -> None:
+        await trio.sleep(60)
+
+    run_to_failure(app, hang)
+    assert summary(events) == [("TimedOut", attempt) for attempt in attempts]
+
+
+def test_a_result_that_cannot_be_stored_is_reported_once(init: Init) -> None:
+    events = init()
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task
+    def export() -> str:
+        return "x" * (limits.RESULT_BYTES_MAX + 1)
+
+    run_to_failure(app, export)
+    assert summary(events) == [("ResultTooLarge", 1)]
+
+
+def test_an_error_in_outer_middleware_is_reported(init: Init) -> None:
+    class Broken(Middleware):
+        def before(self, ctx: Context) -> None:
+            raise OSError
+
+    events = init()
+    app = App(worker_middleware=[Broken(), SentryWorker()])
+    run_to_failure(app, app.task(name="idle", retry=TWICE)(lambda: None))
+    assert summary(events) == [("tq.worker.middleware.MiddlewareFailed", 2)]
+
+
+def test_arguments_that_fit_no_worker_are_reported_when_the_task_dies(init: Init) -> None:
+    events = init()
+    app, older = App(worker_middleware=[SentryWorker()]), App()
+
+    @app.task(name="greet")
+    def greet(name: str) -> None: ...
+
+    @older.task(name="greet")
+    def old_greet(user: int) -> None: ...
+
+    with memory_broker() as broker, older.use(broker.new_client()):
+        broker.worker(app)
+        with pytest.raises(TaskFailed):
+            old_greet.submit(7).result(timeout=3600)
+    assert summary(events) == [("tq.app.definition.BadArguments", 1)]
+
+
+def test_the_failure_of_an_awaited_task_ends_the_parent_and_is_reported(init: Init) -> None:
+    events = init()
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(name="child", retry=ONCE)
+    def child() -> None:
+        raise ValueError
+
+    @app.task(name="parent")
+    def parent() -> None:
+        sleep(1)
+        child.submit().result()
+
+    run_to_failure(app, parent)
+    assert [event["transaction"] for event in events] == ["child", "parent"]
+
+
+def test_an_event_belongs_to_the_trace_of_its_submitter(init: Init) -> None:
+    events = init()
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(retry=ONCE)
+    def fail() -> None:
+        raise ValueError
+
+    with memory_broker() as broker:
+        broker.worker(app)
+        for middleware in ([SentryClient()], [], []):
+            with app.use(broker.new_client(middleware=middleware)), pytest.raises(TaskFailed):
+                fail.submit().result(timeout=10)
+    traces = [event["contexts"]["trace"]["trace_id"] for event in events]
+    assert traces[0] == sentry_sdk.get_traceparent().split("-")[0]
+    assert len(set(traces)) == 3

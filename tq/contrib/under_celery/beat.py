@@ -22,6 +22,7 @@ from celery import beat, schedules, signals
 
 from tq.client.cron_verbs import CronSpec
 from tq.client.specs import TaskSpec
+from tq.contrib.under_celery import scheduled_runs
 from tq.contrib.under_celery.batch import Batch
 from tq.contrib.under_celery.messages import NO_TAG, task_of
 from tq.contrib.under_celery.transport import Channel, Transport
@@ -150,11 +151,14 @@ class Scheduler(beat.Scheduler):
         """None: it does not go to one queue."""
         exchanges = [queue.exchange for queue in self.app.amqp.queues.values()]
         keeper = Keeper(transport, {exchange.name for exchange in exchanges if exchange.type == "fanout"})
-        self.apply_async(entry, producer=self.app.amqp.Producer(keeper, auto_declare=False), advance=False)
+        own_headers = set(entry.options.get("headers") or ())
+        with scheduled_runs.untraced():
+            self.apply_async(entry, producer=self.app.amqp.Producer(keeper, auto_declare=False), advance=False)
         if len(keeper.kept) != 1:
             return None
         ((queue, message),) = keeper.kept
         message["headers"].update(id=None, root_id=None, origin=ORIGIN, expires=None)
+        scheduled_runs.prepare(message["headers"], entry, own_headers)
         message["properties"].update(delivery_tag=NO_TAG, correlation_id=None, reply_to=None)
         return attrs.evolve(task_of(queue, message, transport.priorities), id=None)
 

@@ -20,7 +20,7 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
@@ -30,19 +30,27 @@ from celery._state import _set_task_join_will_block
 from celery.app import trace
 from celery.apps import worker
 from celery.concurrency.prefork import process_destructor, process_initializer
+from celery.exceptions import WorkerLostError
 from celery.utils.log import ColorFormatter
 
 from tq import limits
+from tq.contrib.under_celery import scheduled_runs
+from tq.contrib.under_celery.ping import PingResponder
 from tq.errors import ConfigError
 from tq.worker.executors import child
 from tq.worker.executors.child import die_with_parent
 from tq.worker.executors.forked import CODE, Forked
+from tq.worker.process_state import telemetry
 from tq.worker.process_state.forks import SIGNALS
 
 START: Final = "start"
 READY: Final = "ready"
 DRAINS: Final = "drains"
-"""What the worker says: fork a process; all are there; it was told to stop. Its end is that of the socket."""
+LOST: Final = "lost"
+"""Messages from the worker: fork a process, all processes are ready, shutdown has begun, report a lost task. The worker
+closes the socket when it exits."""
+REPORTERS_MAX: Final = 16
+"""Limit on processes that report lost tasks concurrently."""
 ANSWER_S: Final = 30.0
 """For a process: a receiver of ``worker_ready`` may take its time."""
 
@@ -114,6 +122,7 @@ class MainProcess:
             _live(theirs, parent, make)
         theirs.close()
         self._socket = ours
+        self._pings: PingResponder | None = None
         if not ours.recv(1):
             os.waitpid(self.pid, 0)
             raise ConfigError("Celery's main process could not be set up: what it raised stands above")
@@ -130,18 +139,33 @@ class MainProcess:
             raise BrokenPipeError(errno.EPIPE, "Celery's main process has ended")
         return Forked(CODE.unpack(said)[0], ours)
 
+    def respond_to_pings(self, app: Any, node_name: str) -> None:
+        """Respond from ``ready`` until ``close``, as long as the main process can start processes for tasks."""
+        self._pings = PingResponder(app, node_name, self._is_alive)
+
+    def _is_alive(self) -> bool:
+        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+
     def ready(self) -> None:
         self._say(READY)
+        if self._pings is not None:
+            self._pings.start()
+
+    def report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
+        """Have a lost task logged as Celery logs it, and its Sentry check-in, if any, closed as failed."""
+        self._say(LOST, text, monitor)
 
     def drains(self) -> None:
         self._say(DRAINS)
 
-    def _say(self, word: str) -> None:
+    def _say(self, word: str, *arguments: object) -> None:
         with suppress(OSError):  # it has ended
-            self._socket.send(json.dumps([word]).encode())
+            self._socket.send(json.dumps([word, *arguments]).encode())
 
     def close(self) -> None:
         """When its processes have ended."""
+        if self._pings is not None:
+            self._pings.stop()
         with self._socket:
             self._socket.shutdown(socket.SHUT_WR)
             with suppress(OSError):
@@ -172,10 +196,23 @@ def _leave(code: int) -> NoReturn:
     """From a ``finally``: nobody above is to hear of what users' code raised."""
     if code:
         traceback.print_exc()
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):
-            stream.flush()
-    os._exit(code)
+    try:
+        telemetry.flush()
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError):
+                stream.flush()
+    finally:
+        os._exit(code)
+
+
+def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
+    """Use Celery's logger, template and exception class, so that existing alerts and Sentry issues match."""
+    try:
+        raise WorkerLostError(f"Worker exited prematurely: {text}")
+    except WorkerLostError as error:
+        logging.getLogger("celery.worker.request").exception("Task handler raised error: %r", error)
+    if monitor is not None:
+        scheduled_runs.check_in(monitor, "error")
 
 
 def _pass(_number: int, _frame: object) -> None: ...
@@ -186,6 +223,7 @@ class Forks:
         self._control = control
         self._life = life
         self._count = 0
+        self._reporters: list[int] = []
         self._running: dict[int, list[int]] = {}  # by process: where to tell of its end, and what it may need till then
 
     def run(self) -> None:
@@ -204,7 +242,9 @@ class Forks:
                 ended.recv(4096)
                 self._reap()
             if self._control.fileno() in ready and not self._hear():
-                return
+                break
+        for pid in self._reporters:
+            os.waitpid(pid, 0)
 
     def _hear(self) -> bool:
         data, descriptors, _flags, _address = socket.recv_fds(self._control, limits.FRAME_BYTES_MAX, 3)
@@ -222,11 +262,35 @@ class Forks:
             self._control.send(CODE.pack(pid))
         elif word == READY:
             self._life.ready()
+        elif word == LOST:
+            self._report_lost(*arguments)
         else:
             self._life.drains()
         return True
 
+    def _report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
+        """Report from a short-lived fork. Events queued in this process would be sent again by every later fork."""
+        if len(self._reporters) >= REPORTERS_MAX:
+            os.waitpid(self._reporters.pop(0), 0)
+        main = os.getpid()
+        try:
+            pid = os.fork()
+        except OSError:  # memory is short, which may be why the task was killed
+            _log_lost(text, monitor)
+            return
+        if pid:
+            self._reporters.append(pid)
+            return
+        code = 1
+        try:
+            die_with_parent(main)
+            _log_lost(text, monitor)
+            code = 0
+        finally:
+            _leave(code)
+
     def _reap(self) -> None:
+        self._reporters = [pid for pid in self._reporters if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)
             if ended:

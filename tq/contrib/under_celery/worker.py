@@ -56,9 +56,11 @@ def enter_worker() -> None:
     if "celery.worker" in sys.modules:
         from celery.worker import strategy
 
+        from tq.contrib.under_celery import scheduled_runs
         from tq.contrib.under_celery.request import create_request_cls
 
         strategy.create_request_cls = create_request_cls
+        scheduled_runs.install()
 
 
 def stop_tasks(asked: list[CancelRequest]) -> None:

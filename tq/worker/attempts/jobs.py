@@ -33,11 +33,12 @@ from tq.errors import TqError
 from tq.protocol.outcomes import Item, Said, failed, without_log
 from tq.spec import Spec, parse_each
 from tq.words import CANCELLED, COMPLETE, FAIL, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, OnFailure
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.job import Job, Why
 from tq.worker.attempts.outcomes import CRASHED, ELSEWHERE, STOPPED
 from tq.worker.attempts.prefetch import HELD_MS, Prefetch
-from tq.worker.context import Channel, Context
+from tq.worker.context import Channel, Context, is_last
 from tq.worker.handlers import Handlers
 from tq.worker.session.outbox import Outbox
 from tq.world import Clock
@@ -91,6 +92,7 @@ class Jobs:
         self.to_start: list[Job] = []
         self.to_stop: list[Job] = []
         self.to_kill: list[Job] = []
+        self.on_failure: OnFailure | None = None
         self._handlers = handlers
         self._clock = clock
         self._reports = reports
@@ -268,6 +270,8 @@ class Jobs:
         if said[0] == ELSEWHERE:
             said = self._for_another(job, said[1])
         outcome = said[0]
+        if job.why is not None:
+            self._notify_if_overdue(job)
         if job.is_given_up:
             self._statistics.stopped += 1
             return
@@ -285,6 +289,7 @@ class Jobs:
                 said = (RELEASE, None)
             elif job.why is None:
                 said = failed("tq.verdicts.Stopped", "the handler stopped itself", "")
+                self.notify_failed(job, said[1])
             else:  # the broker knows
                 self.held.pop(fence, None)
                 return
@@ -296,6 +301,7 @@ class Jobs:
             self.held.pop(fence, None)
             values = {"id": job.context.id, "type": job.context.type, "error": said[1][1]}
             self._note("a task's process crashed", values)
+            self._notify(job, said[1][0], said[1][1], will_retry=None)
             return
         elif outcome == FAIL:
             self._statistics.failed += 1
@@ -306,7 +312,26 @@ class Jobs:
             if trace:
                 values["exception"] = trace.rstrip()  # structlog's name for a traceback
             self._note("an attempt failed", values)
+            if job.why is None:
+                self.notify_failed(job, said[1])
         self._reports.add([job.id, fence, said[0], said[1]])
+
+    def notify_failed(self, job: Job, body: Any) -> None:
+        """Pass the body of a FAIL outcome to ``on_failure``."""
+        error, is_permanent = body[:2]
+        self._notify(job, error[0], error[1], will_retry=not (is_permanent or is_last(job.context)))
+
+    def _notify_if_overdue(self, job: Job) -> None:
+        if job.why is Why.TIMEOUT:
+            message = f"the attempt exceeded its timeout of {(job.timeout_ms or 0) / 1000:g} s"
+            self._notify(job, TIMED_OUT, message, will_retry=not is_last(job.context))
+        elif job.why is Why.DEADLINE:
+            self._notify(job, PAST_DEADLINE, "the task's deadline passed while it was running", will_retry=False)
+
+    def _notify(self, job: Job, type_: str, message: str, *, will_retry: bool | None) -> None:
+        if self.on_failure is not None:
+            duration_ms = self._clock.monotonic_ms() - job.begun_ms
+            self.on_failure(Failure(job.context, job.payload, type_, message, will_retry, duration_ms))
 
     def _for_another(self, job: Job, failure: Any) -> Said:
         """A task that does not fit this version of its function waits for a worker that has the right one, as in a
@@ -386,3 +411,4 @@ class Jobs:
         job.is_given_up = True
         values = {"id": job.context.id, "type": job.context.type, "executor": job.handler.executor}
         self._note("a handler does not stop; it keeps its slot", values)
+        self._notify_if_overdue(job)

@@ -38,7 +38,7 @@ from tq.worker.executors.interrupt import interrupt, take_back
 from tq.worker.handlers import Handler, Handlers, load
 from tq.worker.log import facts, heard, kept
 from tq.worker.middleware import dressed
-from tq.worker.process_state import forks
+from tq.worker.process_state import forks, telemetry
 from tq.worker.process_state.leftovers import are_many
 from tq.worker.process_state.surroundings import Kept, high_number
 from tq.worker.resources import make, plan
@@ -176,7 +176,7 @@ class Child:
                 said = (STOPPED, context.memory.waits.abandoned())
             kept.limits.raise_again()
             is_worn = kept.limits.are_lost or are_many(threads)
-            frame = [pipe.SAID, context.fence, said[0], said[1], is_worn]
+            frame = [pipe.SAID, context.fence, said[0], said[1], is_worn, *context.aside.seen]
             try:
                 self._channel.send(frame)
             except OSError:
@@ -351,6 +351,7 @@ class Teller(threading.Thread):
 if __name__ == "__main__":
     spare_number = int(sys.argv[4]) if len(sys.argv) > 4 else -1
     main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), spare_number, *sys.argv[5:])
+    telemetry.flush()
     # Python's own end lets pools of processes end, and what was registered with atexit. Threads
     # that handlers have left may keep it up.
     last_resort = threading.Timer(LEAVE_S, forks.leave, [None])

@@ -94,7 +94,7 @@ def _of(error: BaseException, context: Context, handler: Handler) -> Said:
     outcome, body = raised(error, handler.gives_up)
     if outcome == FAIL and context.memory is not None:
         failures = context.memory.waits.failures_behind(error)
-        if {id(failure.error) for failure in failures}.issuperset(map(id, parts_of(error))):
+        if context.memory.waits.is_from_waits(error):
             is_over = any(failure.is_over for failure in failures)
             body = [body[0], True, None] if is_over else [body[0], True, None, True]  # no other attempt would help
         if body[1] or is_last(context):  # if the task is retried, these are first

@@ -13,6 +13,7 @@ child   [READY, error | null]                                                   
         [MORE, fence, number, cursor, is memory]                                              ask for more of them
         [REMEMBER, fence, number, rows]                                                       what the task shall remember
         [SAID, fence, outcome, body, worn]                                                    it ended; worn: replace this process
+          ... followed by [middleware position, error name] for each error that an observer saw
 """  # noqa: W505 - a table
 
 from __future__ import annotations

@@ -113,6 +113,7 @@ class Child:
     loading: trio.CancelScope = attrs.field(factory=trio.CancelScope)  # round the wait of a job until it is ready
     is_late: bool = False  # with its import, and that was said
     is_killed: bool = False
+    is_retired: bool = False  # it is closing its resources and flushing telemetry
     is_worn: bool = False  # handlers have left too much in it
     is_deaf: bool = False  # its pipe is closed, and it lives
     held_back: list[bytes] | None = None  # frames that wait until a long one has left; None: none is leaving
@@ -208,10 +209,10 @@ class Processes:
             job.handle.kill()
 
     def close(self) -> None:
-        """End all children: idle ones by their stream, the others by force."""
+        """End all children. Idle and retired ones get time to exit, and the others are killed."""
         children = list(self._children)
         for child in children:
-            if child not in self._idle or not child.is_ready:
+            if not child.is_retired and (child not in self._idle or not child.is_ready):
                 child.kill()
             child.hang_up()
         for child in children:
@@ -251,6 +252,7 @@ class Processes:
         if why is None:
             self._idle.append(child)
         else:
+            child.is_retired = True
             self._nursery.start_soon(self._retire, child, why)
         self._end(job, said)
 
@@ -289,7 +291,7 @@ class Processes:
             if kind == pipe.SAID:
                 if fence == job.fence:
                     child.is_worn = aside[2]
-                    return aside[0], aside[1]
+                    return _outcome(job, aside)
             elif kind == pipe.TOLD:
                 if fence == job.fence:
                     job.context.progress(*aside)
@@ -338,8 +340,7 @@ class Processes:
     async def _retire(self, child: Child, why: str) -> None:
         get_log().info("a child process ends", pid=child.process.pid, why=why)
         child.hang_up()
-        with trio.CancelScope(shield=True):  # nobody else sees to it
-            await self._see_off(child, END_S)
+        await self._see_off(child, END_S)  # if the worker stops first, ``close`` waits for the child
 
     async def _see_off(self, child: Child, wait_s: float) -> None:
         await _end_of(child.process, wait_s)
@@ -421,12 +422,20 @@ class Processes:
         return child.frames.pop(0)
 
 
+def _outcome(job: Job, fields: list[Any]) -> Said:
+    """Unpack a SAID frame, and copy the errors that the child's middleware has seen to the job."""
+    outcome, body, _is_worn, *seen = fields
+    if seen:
+        job.context.aside.seen.extend(map(tuple, seen))
+    return outcome, body
+
+
 def _last_word(child: Child, job: Job) -> Said:
     """Of one that has ended."""
     try:
         for frame in child.spare.read():
             if frame[:2] == [pipe.SAID, job.fence]:
-                return frame[2], frame[3]
+                return _outcome(job, frame[2:])
     except ValueError:  # it was killed while it wrote
         pass
     if child.is_killed and job.why is not None:

@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 
 from tq.worker.life.watch import stands_at
 from tq.worker.log import get_log
+from tq.worker.process_state import telemetry
 from tq.worker.process_state.forks import SIGNALS
 
 TIMERS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
@@ -89,7 +90,10 @@ class LastResort:
             self._end(code)
 
     def end_now(self, code: int) -> None:
-        self._end(code)
+        try:
+            telemetry.flush()
+        finally:
+            self._end(code)
 
     def disarm(self) -> None:
         self._disarmed.set()
@@ -98,4 +102,4 @@ class LastResort:
         if not self._disarmed.wait(self._wait_s):
             where = stands_at(threading.main_thread().ident or 0)
             get_log().error("what handlers do or need does not end; the process is ended around it", code=code, **where)
-            self._end(code)
+            self.end_now(code)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import attrs
 
 from tq import limits
+from tq.verdicts import parts_of
 
 if TYPE_CHECKING:
     from tq.worker.steps.memory import Memory
@@ -121,6 +122,10 @@ class Waits:
         """The same for a run that was cancelled: its own tasks, which are cancelled with it; None if there are none."""
         with self._lock:
             return _body(dict.fromkeys(self.children, True), None, is_further=False) if self.children else None
+
+    def is_from_waits(self, error: BaseException) -> bool:
+        """Return whether the error consists only of failures of awaited tasks, which a retry would raise again."""
+        return {id(failure.error) for failure in self.failures}.issuperset(map(id, parts_of(error)))
 
     def failures_behind(self, error: BaseException) -> list[Failure]:
         """Of waits, because of which the function raises this."""

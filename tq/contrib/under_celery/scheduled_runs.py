@@ -1,0 +1,144 @@
+"""Sentry cron check-ins and traces for tasks that the cluster submits on behalf of ``celery beat``.
+
+Celery's scheduler publishes a new message for each run, and that is when Sentry opens a check-in and both SDKs start a
+trace. tq's scheduler stores one message, which the cluster submits repeatedly. So beat removes the trace context from
+that message and records in ``HEADER`` what it would have reported. The worker reports it when each run starts.
+
+Workers of earlier releases ignore the header. Each SDK is imported only if the application has loaded it.
+"""
+
+from __future__ import annotations
+
+import sys
+import uuid
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
+
+from celery import signals
+
+HEADER: Final = "tq_beat"
+SLUG: Final = "sentry-monitor-slug"
+CONFIG: Final = "sentry-monitor-config"
+CHECK_IN: Final = "sentry-monitor-check-in-id"
+SENTRY_CELERY: Final = "sentry_sdk.integrations.celery"
+OTEL_CELERY: Final = "opentelemetry.instrumentation.celery"
+
+
+# ---- in beat -------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def untraced() -> Iterator[None]:
+    """Keep OpenTelemetry from recording a span for the stored message, which is not a run."""
+    if not _is_instrumented():
+        yield
+        return
+    from opentelemetry import trace
+
+    # Parent-based samplers, which are the default, drop the children of a span that is not sampled.
+    with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 1, is_remote=False))):
+        yield
+
+
+def prepare(headers: dict[str, Any], entry: Any, own: Collection[str]) -> None:
+    """Make the headers of an entry's message valid for every run. ``own`` lists the headers that the entry defines."""
+    fields = {"baggage"}
+    if "opentelemetry.propagate" in sys.modules:
+        fields |= sys.modules["opentelemetry.propagate"].get_global_textmap().fields
+    for level in (headers, headers.get("headers") or {}):  # Sentry writes a nested copy
+        for name in list(level):
+            if name not in own and (name in fields or name.startswith("sentry-")):
+                del level[name]
+    reports = {"monitor": _monitor_of(entry), "is_traced": _is_instrumented()}
+    if any(reports.values()):
+        headers[HEADER] = reports
+
+
+def _monitor_of(entry: Any) -> dict[str, Any] | None:
+    """Return the Sentry monitor that Celery's own scheduler would use for the entry, if any."""
+    integration = _monitoring()
+    if integration is None:
+        return None
+    from sentry_sdk.integrations.celery.beat import _get_monitor_config
+    from sentry_sdk.utils import match_regex_list
+
+    if match_regex_list(entry.name, integration.exclude_beat_tasks):
+        return None
+    config = _get_monitor_config(entry.schedule, entry.app, entry.name)
+    return {SLUG: entry.name, CONFIG: {**config, "timezone": str(config["timezone"])}} if config else None
+
+
+def _monitoring() -> Any:
+    """Return Sentry's Celery integration if it is active with ``monitor_beat_tasks=True``."""
+    if SENTRY_CELERY not in sys.modules:
+        return None
+    integration = sys.modules["sentry_sdk"].get_client().get_integration("celery")
+    return integration if integration is not None and integration.monitor_beat_tasks else None
+
+
+def _is_instrumented() -> bool:
+    module = sys.modules.get(OTEL_CELERY)
+    # The instrumentor is a singleton, and calling its constructor again could reset its state.
+    instrumentor = None if module is None else vars(module.CeleryInstrumentor).get("_instance")
+    return instrumentor is not None and bool(instrumentor.is_instrumented_by_opentelemetry)
+
+
+# ---- in workers ----------------------------------------------------------------------------------------
+
+
+def install() -> None:
+    """Report the start of scheduled runs in this process and its forks. Repeated calls have no effect."""
+    signal = signals.task_prerun
+    signal.connect(_run_starts, weak=False)
+    # OpenTelemetry's receiver reads the trace context from the request, so it must come after this one.
+    with signal.lock:
+        signal.receivers[:] = sorted(signal.receivers, key=lambda pair: pair[1] is not _run_starts)
+
+
+def _run_starts(task: Any, task_id: str, **_arguments: object) -> None:
+    request = task.request
+    reports = getattr(request, HEADER, None)
+    if reports is None:
+        return
+    # A retry copies these headers. It belongs to the same run, so it must not report a start again.
+    request.headers = {name: value for name, value in (request.headers or {}).items() if name != HEADER}
+    submitted_ms = uuid.UUID(task_id).int >> 80  # the cluster gives each run a UUIDv7
+    if reports["is_traced"] and "opentelemetry.trace" in sys.modules:
+        request.update(_publish_span(task, task_id, submitted_ms))
+    if reports["monitor"] is not None and _monitoring() is not None:
+        monitor = {**reports["monitor"], CHECK_IN: uuid.UUID(task_id).hex}
+        check_in(monitor, "in_progress")
+        # Sentry's own receivers close the check-in when they find these headers.
+        request.headers |= monitor | {"sentry-monitor-start-timestamp-s": str(submitted_ms / 1000)}
+
+
+def _publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str, str]:
+    """Record the span that beat would have recorded when publishing, and return its context as headers."""
+    from opentelemetry import context, propagate, trace
+
+    attributes = {"celery.action": "apply_async", "celery.task_name": task.name, "messaging.message.id": task_id}
+    attributes["messaging.destination"] = (task.request.delivery_info or {}).get("routing_key") or ""
+    at_ns = submitted_ms * 1_000_000
+    span = trace.get_tracer(OTEL_CELERY).start_span(
+        f"apply_async/{task.name}", context.Context(), trace.SpanKind.PRODUCER, attributes, start_time=at_ns
+    )
+    span.end(at_ns)
+    headers: dict[str, str] = {}
+    propagate.inject(headers, trace.set_span_in_context(span))
+    return headers
+
+
+def monitor_in(headers: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the open check-in of a message from either scheduler, or None if its task is not monitored."""
+    if monitor := headers.get(HEADER, {}).get("monitor"):
+        return {**monitor, CHECK_IN: uuid.UUID(headers["id"]).hex}
+    return {name: headers.get(name) for name in (SLUG, CONFIG, CHECK_IN)} if CHECK_IN in headers else None
+
+
+def check_in(monitor: Mapping[str, Any], status: str) -> None:
+    """Send a check-in if this process monitors beat tasks."""
+    if _monitoring() is not None:
+        from sentry_sdk.crons import capture_checkin
+
+        capture_checkin(monitor[SLUG], monitor[CHECK_IN], status, monitor_config=monitor[CONFIG])

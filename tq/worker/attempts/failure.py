@@ -1,0 +1,34 @@
+"""The description of a failed attempt that error reporting and tracing receive when there is no exception object."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from tq.worker.context import Context
+
+TIMED_OUT: Final = "TimedOut"
+PAST_DEADLINE: Final = "DeadlineExceeded"
+
+
+@attrs.frozen
+class Failure:
+    """A failed attempt.
+
+    Attributes:
+        type, message: the name of the error and its text.
+        will_retry: whether another attempt follows. None after a crash: only the broker has the limit on crashes.
+        duration_ms: how long the attempt ran.
+    """
+
+    context: Context
+    payload: bytes = attrs.field(repr=False)
+    type: str
+    message: str
+    will_retry: bool | None
+    duration_ms: int = 0
+
+
+OnFailure = Callable[[Failure], None]
