@@ -21,14 +21,7 @@ from tq.store.memory import MemoryStore
 
 def lose_disk(cluster: SimCluster, name: str) -> tuple[SimDisk, MemoryStore]:
     """An empty one is in its place. Returns what was lost."""
-    host = cluster.hosts[name]
-    if host.is_up:
-        cluster.kill(name)
-    lost = host.disk, host.store
-    host.disk = SimDisk()
-    host.store = MemoryStore(host.disk.step, host.clock)
-    host.platter = Platter()
-    return lost
+    return cluster.hosts[name].lose_disk()
 
 
 def replace(cluster: SimCluster, talk: Talk, name: str, incarnation: bytes | None) -> Any:

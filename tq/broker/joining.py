@@ -7,16 +7,22 @@ it, and from then on founds no other. When it is added (``leader/replacing.py``)
 admits it, and begins to follow.
 
 A node says it again each second, to all that it reaches, so nothing hangs on one leader or one message.
+
+A founder that lost its disk may list only other founders that lost theirs. Once the cluster has admitted its new
+directory, the members connect to it and send their addresses. The node then connects to those members too, so that its
+request reaches the leader.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Self
 
 import attrs
 
 from tq import limits
 from tq.broker.forwarding import notices
+from tq.broker.forwarding.moving import entry_of
 from tq.broker.forwarding.notices import Notice
 from tq.config import Config, PeerEntry
 from tq.errors import ProtocolError
@@ -29,6 +35,8 @@ from tq.version import VERSION
 
 KNOCK_MS: Final = 1_000
 """How often a node says that it waits."""
+CALLERS_MAX: Final = 8
+"""How many members that ``cluster.peers`` does not list a waiting node connects to. The oldest is dropped first."""
 
 
 @attrs.frozen
@@ -93,14 +101,21 @@ class Place:
 class Applicant:
     """A node that is in no cluster yet, for those that are.
 
+    Args:
+        connect: replaces the list of nodes that this node connects to.
+
     Attributes:
         leader: of the cluster that it waits for, for clients, as far as it was told.
     """
 
-    def __init__(self, config: Config, identity: Identity, table: PeerTable) -> None:
+    def __init__(
+        self, config: Config, identity: Identity, table: PeerTable, connect: Callable[[list[PeerEntry]], None]
+    ) -> None:
         self._config = config
         self._identity = identity
         self._table = table
+        self._connect = connect
+        self._callers: dict[str, PeerEntry] = {}
         self.leader: str | None = None
 
     def knock(self) -> None:
@@ -112,11 +127,25 @@ class Applicant:
         for peer in self._table.reachable:
             self._table.send(peer, CHANNEL_STATUS, message)
 
-    def received(self, channel: int, message: bytes) -> None:
-        """What else others say is for nobody here. Raises ProtocolError."""
-        if channel != CHANNEL_STATUS or not notices.is_a(Notice.PLACE, message):
+    def received(self, peer: str, channel: int, message: bytes) -> None:
+        """Handle the notices that concern a waiting node, and ignore all other messages. Raises ProtocolError."""
+        if channel != CHANNEL_STATUS:
             return
-        place = Place.of(message)
+        if notices.is_a(Notice.PLACE, message):
+            self._placed(Place.of(message))
+        elif notices.is_a(Notice.LISTENS, message) and not self._identity.is_formed:
+            self._call_back(entry_of(peer, message))
+
+    def _call_back(self, caller: PeerEntry) -> None:
+        configured = {entry.id: entry for entry in self._config.cluster.peers if entry.id != self._config.node.id}
+        if caller.id in configured:
+            return
+        self._callers[caller.id] = caller
+        if len(self._callers) > CALLERS_MAX:
+            del self._callers[next(iter(self._callers))]
+        self._connect([*configured.values(), *self._callers.values()])
+
+    def _placed(self, place: Place) -> None:
         if place.voters is None:
             self.leader = place.leader
             self._identity.wait_for(place.cluster_id)

@@ -5,6 +5,7 @@ say, and it is dropped: Raft bears that.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from socket import socket
 from ssl import SSLContext
 from typing import Any
@@ -60,7 +61,8 @@ class Peers:
             client_tls=client_tls,
         )
         self.table = self._transport.table
-        self._applicant = Applicant(config, identity, self.table)
+        self.table.on_rejected = identity.rejected_by
+        self._applicant = Applicant(config, identity, self.table, self._connect)
         identity.on_change = self._identity_changed
 
     @property
@@ -117,15 +119,19 @@ class Peers:
     async def check_alone(self) -> None:
         """Whoever is the only voter by its log, but has others in its configuration, may be an older copy, from before
         the cluster grew: it would lead beside them. So they are asked first. Raises DataDamaged: it is."""
-        with trio.move_on_after(ASK_S):
-            while any(way["reason"] == NOT_TRIED for way in self.table.statistics().values()):
-                await trio.sleep(ASK_S / 20)
+        await self.tried_all()
         for reason in self.table.farewells(OUTDATED):
             raise DataDamaged(alone_text(reason))
 
+    async def tried_all(self) -> None:
+        """Wait until the first connection attempt to every peer has a result, for at most ``ASK_S``."""
+        with trio.move_on_after(ASK_S):
+            while any(way["reason"] == NOT_TRIED for way in self.table.statistics().values()):
+                await trio.sleep(ASK_S / 20)
+
     def attach(self, node: Node, broker: Broker) -> None:
         """From now on they get what is for them."""
-        self._member = Member(self._identity, node, broker, self.table, self._connect)
+        self._member = Member(self._identity, node, broker, self.table, partial(self._connect_member, node))
 
     def detach(self) -> None:
         self._member = None
@@ -139,6 +145,11 @@ class Peers:
 
     def _connect(self, others: list[PeerEntry]) -> None:
         self._transport.set_peers(_addresses(others))
+
+    def _connect_member(self, node: Node, others: list[PeerEntry]) -> None:
+        """Also connect to configured peers that may turn out to belong to another cluster."""
+        unchecked = self._identity.peers_to_check(node.voting.members)
+        self._connect([*(entry for entry in self._configured if entry.id in unchecked), *others])
 
     def _judge(self, ident: Ident) -> str | None:
         """A rejected node reconnects every second, so only a new rejection or a new reason is logged."""
@@ -161,7 +172,7 @@ class Peers:
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         if self._member is None:
-            self._applicant.received(channel, message)
+            self._applicant.received(ident.node_id, channel, message)
         else:
             try:
                 self._member.received(ident, channel, message)

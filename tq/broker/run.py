@@ -13,6 +13,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import ExitStack
+from functools import partial
 from socket import socket
 from typing import Any
 
@@ -46,6 +47,7 @@ from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
 from tq.metrics import CONTENT_TYPE
 from tq.raft import driver
 from tq.raft import identity as identities
+from tq.raft.advice import conflict_text
 from tq.raft.identity import Identity
 from tq.raft.node import Node
 from tq.raft.recovery import has_journal
@@ -60,6 +62,7 @@ STORE_DIRECTORY = "store"
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 Wait = Callable[[], Awaitable[object]]
 LAST_SIGNALS_S = 0.01
+REPORT_S = 0.5  # how often a waiting node checks whether it has a new obstacle to log
 
 
 def main(config: Config) -> int:
@@ -116,7 +119,10 @@ async def serve(config: Config) -> bool:
         shares = own_shares(config.limits.connections_max, max(0, len(ids) - 1))
         room = ConnectionLimits(shares.clients, shares.knocks, config.limits.connections_address_max)
         rebuild.resume(disk, random)
-        identity = Identity(disk, random, node_id=config.node.id, peers=ids, has_journal=has_journal(disk))
+        identity = Identity(
+            disk, random, node_id=config.node.id, peers=ids, has_journal=has_journal(disk),
+            may_bootstrap=config.cluster.bootstrap == "true", waits_for_contact=True,
+        )  # fmt: skip
 
         def listeners(field: str, address: str) -> list[socket]:
             return [stack.enter_context(listener) for listener in addresses.open_listeners(field, address)]
@@ -154,7 +160,7 @@ async def serve(config: Config) -> bool:
                 if peers is not None:
                     nursery.start_soon(peers.run, *others)
                     await process.form(peers)
-                if identity.is_formed and not process.stopping.is_set():
+                while identity.is_formed and not (was_removed or process.stopping.is_set()):
                     was_removed = await process.serve_group()
                 nursery.cancel_scope.cancel()
             with trio.move_on_after(LAST_SIGNALS_S):
@@ -186,9 +192,7 @@ class Process:
         self.is_hurried = False  # somebody does not want to wait for its peers
         self.is_overheard = tls is None and addresses.is_exposed("node.listen", config.node.listen)
         self.certificates = Certificates(config, tls, peers, clock)
-        self.pages = health.Pages(
-            _routes_before(identity), tls, lambda _key: None if config.asks_for_keys else ALL_QUEUES
-        )
+        self.pages = health.Pages(_routes_before(identity), tls, self._sees_without_broker)
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
 
     def door_statistics(self) -> dict[str, Any]:
@@ -208,6 +212,37 @@ class Process:
         """Until the group is formed, or it is told to stop. Clients are told how far that is."""
         if self.identity.is_formed:
             return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._end_contact_wait)
+            await self._wait(peers, peers.formed, lambda: self.identity.obstacle)
+            nursery.cancel_scope.cancel()
+
+    async def _end_contact_wait(self) -> None:
+        await trio.sleep(limits.BOOTSTRAP_WAIT_MS / 1000)
+        self.identity.end_contact_wait()
+
+    def _conflict(self, node: Node) -> str | None:
+        """Return why the node must not serve although it has a cluster, or None."""
+        peers = self.identity.conflicting_peers(node.voting.members)
+        return conflict_text(self.config.node.id, peers) if peers else None
+
+    async def _until_conflict(self, node: Node, *, exists: bool) -> None:
+        """Wait until a conflict with another cluster exists, or until none does."""
+        while (self._conflict(node) is not None) != exists:
+            changed = trio.Event()
+            self.identity.on_conflict_change = changed.set
+            await changed.wait()
+
+    async def _log_obstacles(self, obstacle: Callable[[], str | None]) -> None:
+        logged = None
+        while True:
+            await trio.sleep(REPORT_S)
+            if not self.identity.waits_to_be_added and (reason := obstacle()) not in (None, logged):
+                self._log.warning("accepts no tasks", reason=reason)
+                logged = reason
+
+    async def _wait(self, peers: Peers, until: Wait, obstacle: Callable[[], str | None]) -> None:
+        """Reject clients with the reason until ``until`` returns or the process is told to stop."""
         waiting = Unformed(
             self.config,
             self.clock,
@@ -217,15 +252,20 @@ class Process:
             self.revision,
             lambda: self.identity.waits_to_be_added,
             lambda: peers.leader,
+            obstacle,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen.accept_clients, waiting, self.clients, nursery, self.room, self.tls)
-            await _either(peers.formed, self.stopping.wait)
+            nursery.start_soon(self._log_obstacles, obstacle)
+            await _either(until, self.stopping.wait)
             waiting.close()
             nursery.cancel_scope.cancel()
 
     async def serve_group(self) -> bool:
-        """A member of a formed group, until it is told to stop. True: it is none any more, and did nothing."""
+        """Serve as a member until the process is told to stop, or its peers turn out to belong to another cluster.
+
+        Returns True, without having served, if the node was removed from its cluster.
+        """
         config = self.config
         with ExitStack() as stack:
             store = LmdbStore.open(self.disk, STORE_DIRECTORY, self.clock, is_copied=self.peers is not None)
@@ -253,6 +293,12 @@ class Process:
                     return True
                 if node.voting.alone:
                     await self.peers.check_alone()
+                elif self.identity.peers_to_check(node.voting.members):
+                    await self.peers.tried_all()
+                if self._conflict(node) is not None:
+                    resolved = partial(self._until_conflict, node, exists=False)
+                    await self._wait(self.peers, resolved, partial(self._conflict, node))
+                    return False
             broker = self._new_broker(store, node)
             broker.status.door_statistics = self.door_statistics
             broker.leadership.disk_watch.hold_back(DiskReserve(self.disk))
@@ -285,6 +331,7 @@ class Process:
                     "disk",
                     type=self.disk.file_system,
                 )
+            stack.callback(self._forget_broker)
             self.pages.routes.update(_routes(broker))
             self.pages.sees = lambda key: _seen(broker.authentication.look(key))
             async with trio.open_nursery() as nursery:
@@ -293,7 +340,7 @@ class Process:
                 nursery.start_soon(_look, broker)
                 accepting = trio.CancelScope()
                 nursery.start_soon(_accept, accepting, broker, self.clients, nursery, self.room, self.tls)
-                await self.stopping.wait()
+                await _either(self.stopping.wait, partial(self._until_conflict, node, exists=True))
                 accepting.cancel()
                 self._log.info("stops", connections=len(broker.connections))
                 await _stop(broker, lambda: self.is_hurried)
@@ -301,6 +348,16 @@ class Process:
             broker.replica.checkpoint()
             self._log.info("stopped", applied=broker.applied_index)
         return False
+
+    def _forget_broker(self) -> None:
+        """Answer health checks and the service manager as before there was a broker."""
+        self.supervisor.unwatch()
+        self.pages.routes.clear()
+        self.pages.routes.update(_routes_before(self.identity))
+        self.pages.sees = self._sees_without_broker
+
+    def _sees_without_broker(self, _key: object) -> Queues | None:
+        return None if self.config.asks_for_keys else ALL_QUEUES
 
     def _new_broker(self, store: LmdbStore, node: Node) -> Broker:
         cluster_id = self.identity.cluster_id

@@ -1,9 +1,8 @@
-"""What clients are told at a node that is in no cluster yet: whom it waits for, and why they do not come.
+"""The client listener of a node that cannot serve yet: it reports what the node is waiting for.
 
-A node of several serves nobody before the group is formed (raft/identity.py), and one whose disk is not the one that
-the others know waits for ever. Nobody should have to guess which it is. So HELLO and CLUSTER_STATUS are answered, and
-any other request is refused as one that may be tried again; then the connection is left (GOAWAY), and a client that
-knows other nodes goes there.
+A node serves nobody before its cluster is formed, or while its peers belong to another cluster (raft/identity.py). Some
+of these waits end only when an operator acts, so the node answers HELLO and CLUSTER_STATUS with the reason. It rejects
+every other request as retryable and sends GOAWAY, so that a client that knows other nodes moves on.
 """
 
 from __future__ import annotations
@@ -37,12 +36,14 @@ class Unformed:
         revision: see ``tq/revision.py``.
         is_new: whether it is to be added to a cluster that is there.
         leader: where clients find who leads that one, if it is known: so commands can be typed here, too.
+        obstacle: why waiting for the other nodes is not enough, and what the operator must do; or None.
     """
 
     def __init__(
         self, config: Config, clock: Clock, waits_for: Callable[[], Sequence[str]], ways: Callable[[], Ways],
         admin_keys: AdminKeys = no_admin_keys, revision: Callable[[], str | None] = lambda: None,
         is_new: Callable[[], bool] = lambda: False, leader: Callable[[], str | None] = lambda: None,
+        obstacle: Callable[[], str | None] = lambda: None,
     ) -> None:  # fmt: skip
         self.config = config
         self.connections: dict[Connection, None] = {}
@@ -55,6 +56,7 @@ class Unformed:
         self._revision = revision
         self._is_new = is_new
         self._leader = leader
+        self._obstacle = obstacle
 
     # ---- for the listener --------------------------------------------------------------------------
 
@@ -91,10 +93,14 @@ class Unformed:
     # ---- what it knows -----------------------------------------------------------------------------
 
     def why(self) -> str:
-        """For people."""
+        """Return a human-readable description of what this node is waiting for."""
         me, ways = self.config.node.id, self._ways()
         if not self._is_new():
             reasons = [f"{id} ({_reason(ways.get(id, {}))})" for id in self._waits_for()]
+            if (obstacle := self._obstacle()) is not None:
+                return f"{obstacle}. {me} has not heard from {', '.join(reasons)}" if reasons else obstacle
+            if not reasons:
+                return f"{me} is checking that no cluster exists before it forms a new one"
             return f"{me} waits for {', '.join(reasons)} to form the cluster"
         if any(way.get("reachable") for way in ways.values()):
             if self._leader() is not None:

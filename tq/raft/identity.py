@@ -18,10 +18,24 @@ node whose log does not have it yet hears it all the same. An older copy of a di
 An empty directory that meets a formed group **waits** to be added to it (broker/joining.py). It stores which group
 that is, and from there on forms no other, whoever comes: perhaps the disk of the first member is only not mounted.
 
+**An empty node never founds a second cluster knowingly.** When a peer introduces itself with a cluster id, the node
+stores that id (other_clusters.py) before it answers, and from then on promises no other id. A cluster id is a hash of
+the founders' incarnations, so only a real founder can still promise it. Founding needs every listed node, so one node
+that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise when an unlisted node
+of another cluster contacts it. That is safe because it has never voted. To give existing members time to connect, a
+node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be detected, so
+``cluster.bootstrap`` can forbid founding altogether.
+
+**A cluster in the wrong place serves nobody.** A node that was once started alone has a cluster of its own. If at least
+as many of its configured peers belong to another cluster as to its own, it has a *conflict* (``conflicting_peers``) and
+its owner does not serve clients. Two single nodes that list each other both wait, because neither can tell whose data
+matters. A larger cluster is not stopped by one such node.
+
 A group may form around one directory that was **restored** from a backup (``begin_restoring``, ``finish_restoring``):
 its log begins behind an entry, and it says which. The others join there, as if that entry had admitted them, so that
 nobody is elected who lacks the restored state. It promises last, when all others have said that they join: a version
-that does not know of this would begin an empty log.
+that does not know of this would begin an empty log. A restore is an operator's decision to replace the old cluster, so
+neither a stored contact nor ``cluster.bootstrap`` prevents it. Only a contact since this process started does.
 
 Rules
 - The identity is durable before this node says anything of it to others.
@@ -42,18 +56,19 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import attrs
 
 from tq import cbor, limits
 from tq.errors import ConfigError, DataDamaged, InternalError, StorageFailed
-from tq.raft import small_files
+from tq.raft import advice, small_files
 from tq.raft.advice import KEEP, REBUILD, emptied_text, forgotten_text, lost_text, others_text, removed_text
 from tq.raft.marks import MarkBook
 from tq.raft.members import PATH as MEMBERS_PATH
 from tq.raft.members import Admission, Members, Voters
+from tq.raft.other_clusters import Contact, OtherClusters
 from tq.raft.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.raft.transport.link import Ident
 from tq.world import Disk, Random
@@ -122,6 +137,8 @@ class Identity:
     Args:
         peers: ids of all nodes of the group, this one among them or not.
         has_journal: whether the directory holds a journal already.
+        may_bootstrap: whether an empty directory may found a cluster (``cluster.bootstrap``).
+        waits_for_contact: promise nothing until ``end_contact_wait`` is called. A node without peers ignores this.
 
     Attributes:
         refusal: (name, incarnation, index of the entry that admitted it) -> why the log rules that out,
@@ -129,20 +146,27 @@ class Identity:
         belongs: whether a name is a member's, by the log. Set with ``refusal``.
         is_gone: (name, index of the entry that admitted it) -> whether it was removed, and that is committed. Set with
             ``refusal``.
-        emptied: members that came with an empty data directory, and its incarnation. They are refused until a person
-            gives up the old one.
         began_anew: files of an earlier life were put aside here.
         on_change: called when ``ident`` says something else, or the group is formed: all others must be told.
+        on_conflict_change: called when ``conflicting_peers`` may return something else.
         was_added: since this node started. What members said to it before was not judged as theirs.
 
     Raises:
-        ConfigError: the directory belongs to a node of another name, or the group to other members.
+        ConfigError: the directory belongs to a node of another name, or the group to other members; or the node has no
+            peers and may not found a cluster.
         DataDamaged, StorageFailed: of the file.
     """
 
-    def __init__(self, disk: Disk, random: Random, *, node_id: str, peers: list[str], has_journal: bool) -> None:
+    def __init__(
+        self, disk: Disk, random: Random, *, node_id: str, peers: list[str], has_journal: bool,
+        may_bootstrap: bool = True, waits_for_contact: bool = False,
+    ) -> None:  # fmt: skip
         self._disk = disk
         self._ids = sorted({node_id, *peers})
+        self._may_bootstrap = may_bootstrap
+        self._waits_for_contact = waits_for_contact and len(self._ids) > 1
+        self._other_clusters = OtherClusters(disk)
+        self._unlisted_member: str | None = None  # of an existing cluster; it made contact since this process started
         self._seen: dict[str, bytes] = {}  # incarnations, before the promise
         self._told: dict[str, bytes] = {}  # what others have promised, before we have
         self._restored: dict[str, int] = {}  # others that were, before the promise, and where their logs begin
@@ -155,6 +179,8 @@ class Identity:
                         f"{FILE_NAME} is missing, although there is a journal beside it; restore the file, or run "
                         f"{REBUILD}"
                     )
+                if len(self._ids) == 1 and not may_bootstrap:  # leave the directory empty, as `tq restore` needs it
+                    raise ConfigError(advice.no_bootstrap_text(node_id))
                 record = Record(node_id, random.bytes(limits.ID_BYTES))
                 _write(disk, record)
         except OSError as error:
@@ -166,16 +192,15 @@ class Identity:
         if record.members is not None and not record.is_formed and sorted(record.members) != self._ids:
             raise ConfigError(
                 f"cluster.peers lists {', '.join(self._ids)}, but {', '.join(sorted(record.members))} are about to form "
-                "the cluster: list those, or begin anew with empty data directories"
+                "the cluster. List those nodes, or move their data directories aside to start again"
             )
         if record.joins and record.cluster_id is None:
             raise ConfigError(
-                f"the data directory is being rebuilt, and the cluster has not admitted it yet: run {REBUILD}"
+                f"the data directory is being rebuilt, and the cluster has not admitted it yet: run {REBUILD}. "
+                "If `tq restore` was interrupted instead, run that again"
             )
         if record.is_restored and not record.admitted_index:
-            raise ConfigError(
-                "a restore into the data directory was interrupted: run tq restore again, or empty the directory"
-            )
+            raise ConfigError("a restore into the data directory was interrupted: run tq restore again")
         if record.is_restored and len(self._ids) in JOINS_ONLY:
             raise ConfigError(
                 f"cluster.peers lists {len(self._ids)} nodes, but 1, 3, 5 or 7 begin a cluster with what was restored: list "
@@ -185,7 +210,7 @@ class Identity:
         self.belongs: Callable[[str], bool] | None = None
         self.is_gone: Callable[[str, int], bool] | None = None
         self.on_change: Callable[[], None] | None = None
-        self.emptied: dict[str, bytes] = {}
+        self.on_conflict_change: Callable[[], None] | None = None
         self.began_anew = any(map(ASIDE.fullmatch, disk.list()))
         self.was_added = False
         self._record = record
@@ -193,6 +218,8 @@ class Identity:
         self._seen[node_id] = record.incarnation
         self._confirmed.add(node_id)
         self._advance()
+        if len(self._ids) == 1 and not self.is_formed:
+            raise ConfigError(self.obstacle or advice.needs_peers_text(node_id))
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -233,6 +260,48 @@ class Identity:
         heard = self._told if self._record.is_restored else self._seen
         return [id for id in self._ids if id not in heard and id != self._record.node_id]
 
+    @property
+    def obstacle(self) -> str | None:
+        """Why this node will not form a cluster with its peers, and what to do. None if waiting is enough."""
+        record, contact = self._record, self._other_clusters.contact
+        if record.cluster_id is not None:
+            return None
+        if self._is_restoring:
+            listed = (id for id, told in self._told.items() if told != cluster_id_of(self._seen) and not self.waits_for)
+            member = self._unlisted_member or next(listed, None)
+            return None if member is None else advice.restore_blocked_text(record.node_id, member)
+        if contact is not None:
+            is_decided = contact.node_id not in self._ids or not self.waits_for
+            if is_decided and contact.cluster_id != cluster_id_of(self._seen):
+                return advice.contacted_text(record.node_id, contact.node_id, contact.cluster_id)
+        return None if self._may_bootstrap else advice.no_bootstrap_text(record.node_id)
+
+    def end_contact_wait(self) -> None:
+        """Allow the promise: members of an existing cluster have had time to connect. Raises StorageFailed."""
+        self._waits_for_contact = False
+        self._advance()
+
+    def peers_to_check(self, members: Collection[str]) -> list[str]:
+        """Return the configured peers outside this node's cluster, if there are enough of them for a conflict.
+
+        ``members`` are the members according to the log. Former members do not count as outside, because an outdated
+        ``cluster.peers`` still lists them after their machines were reused.
+        """
+        own = {self._record.node_id, *members, *self.members}
+        outside = [id for id in self._ids if id not in own]
+        return outside if 2 * len(outside) >= len(self._ids) else []
+
+    def conflicting_peers(self, members: Collection[str]) -> list[str]:
+        """Return the configured peers of another cluster, if they are at least as many as those of this cluster."""
+        outside = self.peers_to_check(members)
+        foreign = [id for id in outside if id in self._other_clusters.foreign_peers]
+        return foreign if len(foreign) >= len(self._ids) - len(outside) else []
+
+    def rejected_by(self, peer: str, reason: str) -> None:
+        """Record that ``peer`` rejected this node. A peer of another cluster does so before it introduces itself."""
+        if advice.is_other_cluster(self._record.node_id, peer, reason):
+            self._note_peer(peer, is_foreign=True)
+
     def ident(self) -> Ident:
         record = self._record
         marks = None if self._marks is None else self._marks.own
@@ -259,6 +328,7 @@ class Identity:
         """Why the node behind ``ident`` is refused, or None."""
         if ident.node_id == self._record.node_id:
             return f"{ident.node_id} is this node's own id: two nodes are configured with the same node.id"
+        self._note_cluster(ident)
         if not self._is_known(ident) or self._record.waits:
             return self._judge_stranger(ident)
         if ident.incarnation is None:
@@ -276,10 +346,6 @@ class Identity:
         if self._record.cluster_id is None:
             return None
         refusal = self._judge_member(ident)
-        if refusal is None:
-            self.emptied.pop(ident.node_id, None)
-        elif ident.cluster_id is None:
-            self.emptied[ident.node_id] = ident.incarnation
         if refusal is None and ident.cluster_id is not None and not self.is_formed:
             self._confirmed.add(ident.node_id)
             self._advance()
@@ -288,6 +354,43 @@ class Identity:
         return refusal
 
     # ---- inside -----------------------------------------------------------------------------------
+
+    @property
+    def _is_restoring(self) -> bool:
+        """Whether this directory, or that of a listed peer, was restored. Only meaningful before the promise."""
+        return self._record.is_restored or bool(self._restored)
+
+    def _note_cluster(self, ident: Ident) -> None:
+        """Store what an introduction reveals about other clusters."""
+        record, is_listed = self._record, ident.node_id in self._ids
+        if self.is_formed:
+            self._note_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
+            return
+        if ident.cluster_id is None or ident.cluster_id == record.cluster_id or record.joins:
+            return
+        if not is_listed:
+            self._unlisted_member = ident.node_id
+        # A listed peer may only be ahead of this node in founding. An unlisted one is proof, so it takes precedence.
+        known = self._other_clusters.contact
+        is_news = known is None or (known.node_id in self._ids and not is_listed)
+        if is_news and not record.is_restored:
+            self._other_clusters.set_contact(Contact(ident.node_id, ident.cluster_id))
+            self._withdraw_promise()
+
+    def _note_peer(self, peer: str, *, is_foreign: bool) -> None:
+        is_candidate = self.is_formed and peer in self._ids and peer not in self.members
+        if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
+            self._other_clusters.set_foreign(peer, is_foreign=is_foreign)
+            if self.on_conflict_change is not None:
+                self.on_conflict_change()
+
+    def _withdraw_promise(self) -> None:
+        """Take back a promise to found a cluster if an unlisted node has shown that another cluster exists."""
+        record, contact = self._record, self._other_clusters.contact
+        is_founding = record.members is not None and not (record.is_formed or record.joins or record.is_restored)
+        if is_founding and contact is not None and contact.node_id not in self._ids:
+            self._confirmed = {record.node_id}
+            self._store(Record(record.node_id, record.incarnation))
 
     def _is_known(self, ident: Ident) -> bool:
         """Who has been admitted says so, and may be ahead of our log. A list that is not committed removes nobody."""
@@ -310,8 +413,9 @@ class Identity:
             if is_new or ident.cluster_id == record.cluster_id:
                 return None
             return (
-                f"{ident.node_id} belongs to another cluster than the one that {record.node_id} waits for: to add "
-                f"{record.node_id} there, start it with an empty data directory"
+                f"{ident.node_id} belongs to another cluster than the one that {record.node_id} waits for. To add "
+                f"{record.node_id} to the cluster of {ident.node_id}, move the data directory of {record.node_id} "
+                "aside and restart its broker"
             )
         if self.is_formed:
             if is_new:
@@ -320,7 +424,7 @@ class Identity:
                 if self._was_removed(ident):
                     return removed_text(ident.node_id)
                 return f"{ident.node_id} was removed from the cluster, as far as {record.node_id} knows"
-            return f"{ident.node_id} has data of another cluster: give it an empty data directory"
+            return advice.other_data_text(ident.node_id)
         if record.cluster_id is None and not is_new:
             return None
         return f"{ident.node_id} is not in cluster.peers of {record.node_id}"
@@ -333,14 +437,14 @@ class Identity:
             if restored:
                 return (
                     f"{restored[0]} and {ident.node_id} were both restored from a backup, but only one node of a "
-                    "cluster may be: keep the one that you want, and start the other nodes with empty data "
-                    "directories"
+                    "cluster may be. Choose one, move the data directory of the other aside, and restart its broker"
                 )
             self._restored[ident.node_id] = ident.admitted_index
         elif ident.cluster_id is not None and record.is_restored and ident.admitted_index != record.admitted_index:
             return (
                 f"{ident.node_id} does not join the cluster that is restored on {record.node_id}: it belongs to another one, or its"
-                " version of tq is too old. Stop it, move its data directory away, and start it with this version"
+                " version of tq is too old. Stop it, move its data directory aside, and start it with this version."
+                " Keep that directory: it may hold tasks that the restored state lacks"
             )
         return None
 
@@ -348,13 +452,14 @@ class Identity:
         record = self._record
         assert record.members is not None
         if ident.cluster_id is not None and ident.cluster_id != record.cluster_id:
-            return f"{ident.node_id} belongs to another cluster than {record.node_id}"
+            return advice.other_cluster_text(ident.node_id, record.node_id)
         assert ident.incarnation is not None
         refusal = None
         if self.refusal is not None:
             refusal = self.refusal(ident.node_id, ident.incarnation, ident.admitted_index)
             if refusal is not None and ident.cluster_id is None:
-                refusal = emptied_text(ident.node_id)
+                is_restored = ident.admitted_index > 0
+                refusal = lost_text(ident.node_id) if is_restored else emptied_text(ident.node_id)
         elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
             refusal = lost_text(ident.node_id)
         return None if refusal is None else f"{refusal}. {KEEP}"
@@ -369,7 +474,9 @@ class Identity:
         """Promise, or form, if there is nobody left to hear of."""
         if self.waits_to_be_added:
             return
-        if self._record.cluster_id is None and not self.waits_for:
+        self._withdraw_promise()  # the process may have stopped right after it stored the contact
+        may_promise = not self._waits_for_contact and self.obstacle is None
+        if self._record.cluster_id is None and not self.waits_for and may_promise:
             cluster_id = cluster_id_of(self._seen)
             if all(told == cluster_id for told in self._told.values()):  # else they know us by another disk
                 promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._seen))
@@ -425,6 +532,8 @@ class Identity:
         except OSError as error:
             raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
         self._record = record
+        if record.is_formed:
+            self._other_clusters.set_contact(None)
 
 
 def peek(disk: Disk) -> Record | None:

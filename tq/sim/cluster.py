@@ -14,6 +14,7 @@ from tq.broker.broker import Broker
 from tq.errors import TqError
 from tq.machine.views import queries
 from tq.raft.committed import Entry
+from tq.sim.checkers.breach import Breach
 from tq.sim.checkers.effects import Effects
 from tq.sim.checkers.raft_committed import RaftCommitted
 from tq.sim.checkers.raft_leaders import RaftLeaders
@@ -62,6 +63,7 @@ class SimCluster(TimeLoop):
         self.installations = 0
         self._installed: dict[str, int] = {}  # by life
         self._expected = expected
+        self._cluster_id: bytes | None = None
         for host in self.hosts.values():
             host.on_broker = self._watch_broker
             host.on_entries = self._watch_entries
@@ -215,6 +217,10 @@ class SimCluster(TimeLoop):
     # ---- the watch ------------------------------------------------------------------------------------
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
+        assert host.identity is not None
+        self._cluster_id = self._cluster_id or host.identity.cluster_id
+        if host.identity.cluster_id != self._cluster_id:
+            raise Breach(f"{host.name} has formed a second cluster")
         self.logs.forget(host.name)
         self.effects.watch(host.life, broker)
         self.on_broker(host, broker)

@@ -69,6 +69,8 @@ class Host:
         segment_bytes, keep_bytes: of the journal; what is kept of it for members that are behind.
         part_bytes: of a snapshot. election_ms, heartbeat_ms, ready_ms: of the node; all of these count from the next
             start on.
+        bootstrap_wait_ms: how long an empty node waits for members of an existing cluster before it founds one. It is 0
+            by default, so that scenarios do not spend their first seconds without a cluster.
         platter: what of its log is synced.
         admin_keys: what its ``auth.admin_key_file`` has.
         on_broker: sees each new broker before it applies anything.
@@ -91,6 +93,7 @@ class Host:
         self.election_ms = ELECTION_MS
         self.heartbeat_ms = HEARTBEAT_MS
         self.ready_ms = limits.FOLLOWER_READY_MS
+        self.bootstrap_wait_ms = 0
         self.trouble = Trouble()
         self.is_paused = False
         self.running_ms = 0
@@ -116,6 +119,7 @@ class Host:
         self._sync: SyncStrategy | None = None
         self._passes: Passes | None = None
         self._is_rung = False
+        self._bootstrap_due_ms = 0  # true time
         self._peers_due_ms = 0  # true time at which the connections to the others have something to do
 
     @property
@@ -152,15 +156,17 @@ class Host:
         others = [entry.id for entry in self.config.cluster.peers if entry.id != self.name]
         rebuild.resume(self.disk, self.random)
         self.identity = Identity(
-            self.disk, self.random.fork(), node_id=self.name, peers=others, has_journal=has_journal(self.disk)
+            self.disk, self.random.fork(), node_id=self.name, peers=others, has_journal=has_journal(self.disk),
+            may_bootstrap=self.config.cluster.bootstrap == "true", waits_for_contact=self.bootstrap_wait_ms > 0,
         )  # fmt: skip
+        self._bootstrap_due_ms = self._true_ms() + self.bootstrap_wait_ms
         if self.identity.waits_to_be_added:
             self.store = MemoryStore(self.disk.step, self.clock)  # what it had is put aside
         self.peers = SimPeers(
             others, self.identity, self.clock, self.random.fork(), self._streams, self._true_ms,
             self._on_message, self._on_change, self._on_gone, self._finds,
         )  # fmt: skip
-        self._applicant = Applicant(self.config, self.identity, self.peers.table)
+        self._applicant = Applicant(self.config, self.identity, self.peers.table, self._connect)
         self._streams.listening.add(self.name)
         self._looks_at = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
         self._streams.addresses[self.name] = self.config.entry.peer
@@ -188,7 +194,6 @@ class Host:
         self.node, self.broker = node, broker
         self.look_ms = self._true_ms()
         self.on_broker(self, broker)
-        broker.leadership.adding.waiting_room.ways = self.peers.table.statistics
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
         self._passes = Passes(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
 
@@ -221,6 +226,16 @@ class Host:
         self._end()
         self._streams.lost_power(self.name)
         self.disk.power_loss(self.random)
+
+    def lose_disk(self) -> tuple[SimDisk, MemoryStore]:
+        """Kill the process and replace the disk with an empty one. Returns the lost disk and store."""
+        if self.is_up:
+            self.kill()
+        lost = self.disk, self.store
+        self.disk = SimDisk()
+        self.store = MemoryStore(self.disk.step, self.clock)
+        self.platter = Platter()
+        return lost
 
     def _end(self) -> None:
         for client in self.clients:
@@ -279,6 +294,8 @@ class Host:
         mailbox, self._mailbox = self._mailbox, []
         for arrival in mailbox:
             self.peers.arrived(arrival)
+        if self.broker is None and self.identity is not None and self._bootstrap_due_ms <= now_ms:
+            self.identity.end_contact_wait()
         self._attach_if_formed()
         self._take_late(now_ms)
         for client in self.clients:
@@ -330,7 +347,7 @@ class Host:
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         if self._member is None:
-            self._applicant.received(channel, message)
+            self._applicant.received(ident.node_id, channel, message)
             return
         if channel != CHANNEL_RAFT:
             self._member.received(ident, channel, message)

@@ -52,6 +52,10 @@ class Supervisor:
         self._node = node
         return counted
 
+    def unwatch(self) -> None:
+        """Stop watching the node. The process stays healthy while it waits without one."""
+        self._node = None
+
     def _has_moved(self) -> bool:
         if self._node is None:
             return True

@@ -88,6 +88,7 @@ class PeerTable:
 
     Attributes:
         on_farewell: called when another node says that this one is REMOVED, or OUTDATED, with its words.
+        on_rejected: called with a peer that has closed a connection dialed from here, and the reason that it gave.
         refusals: the nodes that ``judge`` currently rejects.
     """
 
@@ -96,6 +97,7 @@ class PeerTable:
         on_change: OnChange, on_gone: OnGone, stop: Callable[[str], None], clock: Clock, random: Random,
     ) -> None:  # fmt: skip
         self.on_farewell: Callable[[bytes, str], None] = lambda _code, _words: None
+        self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
         self.refusals = Refusals(clock)
         self._me = me
         self._secret = secret
@@ -223,6 +225,8 @@ class PeerTable:
         code = b"" if dialed.connection is None else dialed.connection.link.farewell_code
         if dialed.connection is not None:
             dialed.farewell_code = code
+            if (farewell := dialed.connection.link.farewell_heard) is not None:
+                self.on_rejected(peer, farewell)
         was_usable, dialed.connection = self._usable(peer) is not None, None
         dialed.redial.ended()
         dialed.is_refused, dialed.is_tried = is_refused, False
