@@ -40,8 +40,9 @@ services:
     command: [broker, --config, /etc/tq/broker3/broker.toml]
     volumes: ["config:/etc/tq:ro", "broker3:/var/lib/tq"]
 
-  # A key for the worker and one for Prometheus, in a volume that has nothing else but the signer's certificate. It waits by
-  # itself: podman-compose cannot start what depends on something that depends on something.
+  # Once the cluster has formed, this service turns cluster.bootstrap off, so that brokers with empty volumes never create
+  # a second cluster. It then stores the CA certificate and API keys for the worker and Prometheus in their own volume.
+  # It polls instead of using depends_on, because podman-compose cannot start nested dependencies.
   keys:
     <<: *tq
     restart: "no"
@@ -51,12 +52,13 @@ services:
     command:
       - |
         until tq cluster wait-ready; do sleep 1; done
+        sed -i 's/^bootstrap = "true"/bootstrap = "false"/' /etc/tq/*/broker.toml
         cp /etc/tq/ca.pem /keys
         tq keys create --name worker --role worker --key-file /keys/worker.key
         tq keys create --name prometheus --role viewer --key-file /keys/prometheus.key
         chmod a+r /keys/*
     environment: *admin
-    volumes: ["config:/etc/tq:ro", "keys:/keys"]
+    volumes: ["config:/etc/tq", "keys:/keys"]
 
   worker:
     <<: *tq

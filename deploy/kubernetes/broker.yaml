@@ -1,6 +1,17 @@
 # Three brokers, which may become five or seven. Their configuration, certificates and keys are the files of one secret:
 #   tq config init cluster --host=tq-{0..2}.tq --later=tq-{3..6}.tq
 #   kubectl create secret generic tq --from-file cluster/tq-0.tq
+# The brokers create a new cluster only while the ConfigMap tq-bootstrap exists. For the first start only:
+#   kubectl create configmap tq-bootstrap --from-literal TQ_CLUSTER__BOOTSTRAP=true
+#   kubectl apply --filename broker.yaml
+#   kubectl rollout status statefulset tq
+#   kubectl delete configmap tq-bootstrap
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: tq, labels: {app: tq}}
+data:
+  TQ_CLUSTER__BOOTSTRAP: "false" # pods with empty volumes wait instead of creating a second cluster
+---
 apiVersion: v1
 kind: Service
 metadata: {name: tq, labels: {app: tq}}
@@ -25,7 +36,8 @@ kind: StatefulSet
 metadata: {name: tq, labels: {app: tq}}
 spec:
   serviceName: tq
-  replicas: 3 # kubectl scale adds more; before there are fewer: tq cluster remove
+  # Change the number here: the next `kubectl apply` would undo `kubectl scale`. Run `tq cluster remove` before you lower it.
+  replicas: 3
   podManagementPolicy: Parallel # a cluster forms when all see each other; this cannot be changed later
   selector: {matchLabels: {app: tq}}
   template:
@@ -38,14 +50,17 @@ spec:
         runAsGroup: 7379
         fsGroup: 7379
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: tq}}
+      affinity: # one broker per machine; remove this on a test cluster that has fewer machines than brokers
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {app: tq}}
       containers:
         - name: broker
           image: tq # yours, from deploy/Dockerfile
+          envFrom: # the last source wins
+            - configMapRef: {name: tq}
+            - configMapRef: {name: tq-bootstrap, optional: true}
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

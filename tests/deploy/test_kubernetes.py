@@ -12,6 +12,7 @@ import pytest
 import yaml
 from cryptography import x509
 
+from tests.deploy.machines import blocks
 from tests.unit.cli.fake import FakeClient, run
 from tq import limits
 from tq.config import PeerEntry, load
@@ -22,6 +23,7 @@ DOCUMENTS = {
     for file in sorted(MANIFESTS.glob("*.yaml"))
     for document in yaml.safe_load_all(file.read_text())
 }
+COMMANDS = [line for _words, script in blocks("Kubernetes") for line in script.splitlines()]
 
 
 @pytest.mark.parametrize("version", ["1.29", "1.35"])
@@ -42,6 +44,43 @@ def test_one_node_at_a_time_is_taken_away_and_has_time_to_stop() -> None:
     assert DOCUMENTS["PodDisruptionBudget tq"]["spec"]["maxUnavailable"] == 1
     brokers = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]
     assert brokers["terminationGracePeriodSeconds"] * 1_000 > 2 * limits.GRACEFUL_STOP_MS
+
+
+def test_no_two_brokers_share_a_machine() -> None:
+    template = DOCUMENTS["StatefulSet tq"]["spec"]["template"]
+    (rule,) = template["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert rule["topologyKey"] == "kubernetes.io/hostname"
+    assert rule["labelSelector"]["matchLabels"] == template["metadata"]["labels"]
+
+
+def test_the_docs_change_the_number_of_brokers_in_the_manifest() -> None:
+    """The next ``kubectl apply`` would undo a ``kubectl scale`` and delete voters."""
+    assert not [command for command in COMMANDS if command.startswith("kubectl scale")]
+    (replaced,) = re.findall(r"sed -i 's/replicas: \d/(replicas: \d)/'", "\n".join(COMMANDS))
+    assert (MANIFESTS / "broker.yaml").read_text().count(replaced) == 1
+
+
+def test_brokers_may_bootstrap_only_during_the_documented_first_start(tmp_path: Path) -> None:
+    (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
+    maps = {"tq": DOCUMENTS["ConfigMap tq"]["data"]}
+    (file := tmp_path / "broker.toml").write_text('[cluster]\nbootstrap = "true"\n')
+
+    def bootstrap() -> str:
+        environ: dict[str, str] = {}
+        for source in (one["configMapRef"] for one in broker["envFrom"]):
+            environ |= maps.get(source["name"], {}) if source.get("optional") else maps[source["name"]]
+        return load(file, environ).config.cluster.bootstrap
+
+    at_each_apply = []
+    for command in COMMANDS:
+        match command.split():
+            case ["kubectl", "create", "configmap", name, "--from-literal", literal]:
+                maps[name] = dict([literal.split("=")])
+            case ["kubectl", "delete", "configmap", name]:
+                del maps[name]
+            case ["kubectl", "apply", *_]:
+                at_each_apply.append(bootstrap())
+    assert at_each_apply == ["true", "false"]
 
 
 def test_no_node_is_killed_for_want_of_a_leader() -> None:

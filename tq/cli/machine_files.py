@@ -134,13 +134,14 @@ def write(
     hosts = [parse_address("client", peer.client)[0] for peer in peers]
     names = list(dict.fromkeys([*hosts, *later, *LOCAL]))
     signer = shared.signer
+    is_new = not shared.peers and all(machine.alone is None for machine in machines)
     configurations = []
     for machine in machines:
         pair = signing.issue(signer.certificate, signer.key, machine.name[:NAME_CHARS_MAX], names, now_s, NODE_DAYS)
         own = folder / machine.name
         own.mkdir()
         settings = "" if machine.alone else shared.settings
-        _write(own / CONFIG, (text(machine, peers, shared.name) + settings).encode(), PUBLIC)
+        _write(own / CONFIG, (text(machine, peers, shared.name, is_new=is_new) + settings).encode(), PUBLIC)
         _write(own / SIGNER, signer.certificate, PUBLIC)
         _write(own / "node.pem", pair.certificate, PUBLIC)
         _write(own / "node.key", pair.key)
@@ -150,8 +151,8 @@ def write(
     return configurations
 
 
-def text(machine: Machine, nodes: Sequence[PeerEntry], name: str) -> str:
-    """The configuration of a node."""
+def text(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
+    """Return the node's configuration file. Only the nodes of a new cluster (``is_new``) may bootstrap."""
     peers = "".join(f'    {{id = "{one.id}", peer = "{one.peer}", client = "{one.client}"}},\n' for one in nodes)
     client, peer, metrics = machine.ports
     listen = machine.at if machine.is_here else "0.0.0.0:{}".format
@@ -177,6 +178,8 @@ name = {_quoted(name)}
 secret_file = "{node_files.SECRET}"
 peers = [  # the same list on each node
 {peers}]
+# Whether empty nodes may create a new cluster. It should be "false" on every node once the cluster exists.
+bootstrap = "{str(is_new).lower()}"
 
 [tls]
 ca_file = "{SIGNER}"
