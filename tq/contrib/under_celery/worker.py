@@ -1,27 +1,20 @@
-"""What Celery's worker knows of its tasks besides the messages: which there are, and how to stop one. And what its
-remote control asks of tasks that are in no worker yet."""
+"""What Celery's worker knows of its tasks besides the messages: which there are, and how to stop one."""
 
 from __future__ import annotations
 
 import logging
 import sys
 import threading
-import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from kombu.serialization import loads
-
 from tq import limits
-from tq.client.blocking import Client
 from tq.client.models import CancelRequest
-from tq.contrib.under_celery.messages import MESSAGE, RUN_BITS, id_of, text_of
-from tq.errors import PermissionDenied
+from tq.contrib.under_celery.messages import MESSAGE
 
 ENDLESS: Final = limits.DAY_MS / 1000
 """Grace, the longest one, of a task that shall not begin, but may end if it has begun: as Celery's revoke has it."""
-RUN_DIGITS: Final = RUN_BITS // 4
 
 RUNNING: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
 """Requests of Celery's (``request.py``) by the id of their task in tq."""
@@ -73,28 +66,3 @@ def stop_tasks(asked: list[CancelRequest]) -> None:
             threading.Thread(
                 target=request.app.control.revoke, args=(request.id,), kwargs=arguments, daemon=True
             ).start()
-
-
-def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) -> None:
-    """Workers remember for a while what was revoked, until they are restarted. What waits in
-    the broker is cancelled there, for good."""
-    if not exchange.endswith(".pidbox"):
-        return
-    kind = message["content-type"]  # as the app has it: this message was made here
-    body = text_of(message["body"], message["properties"].get("body_encoding"))
-    said = loads(body, kind, message["content-encoding"], accept=[kind])
-    if said.get("method") == "revoke":
-        named = said["arguments"].get("task_id")
-        for id in [named] if isinstance(named, str) else named or ():
-            client.cancel_many(_runs(client, id), grace=ENDLESS)
-
-
-def _runs(client: Client, id: str) -> list[str | uuid.UUID]:
-    """All that wait, or may."""
-    first = id_of(id)
-    if first is None:
-        return []
-    try:
-        return [first, *[run.id for run in client.list_all(id_prefix=str(first)[:-RUN_DIGITS], state="live")]]
-    except PermissionDenied:  # who only works or sends knows ids, and nothing else
-        return [run for number in range(limits.BATCH_TASKS_MAX) if (run := id_of(id, number)) is not None]
