@@ -23,6 +23,7 @@ from tq.store.txn import ReadTxn
 from tq.words import JOB_VERBS
 
 DROPPED_AT_ONCE: Final = 10
+_LOOK_BACK: Final = 1_000  # rows of the previous page that are searched for amendments
 AMENDS: Final = "amends"
 """A fact that marks a row as the result of an earlier one, which it replaces when the log is read.
 
@@ -86,7 +87,8 @@ def rows(
     found: list[Facts] = []
     pairs = txn.scan_back(Table.META, keys.AUDIT, stop, limits.AUDIT_PAGE_MAX)
     amendments: list[Facts] = []
-    for _key, raw in reversed(txn.scan(Table.META, stop, _STOP, limits.AUDIT_PAGE_MAX)):
+    newer = [] if before is None else txn.scan(Table.META, keys.AUDIT + keys.pack_u64(before), _STOP, _LOOK_BACK)
+    for _key, raw in reversed(newer):
         _is_replaced(_row(raw), amendments)  # a row of the previous page can replace one of this page
     for key, raw in pairs:
         row = _row(raw)
