@@ -175,8 +175,9 @@ class Results(KeyValueStoreBackend):
             body[CALL] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _caller(group))}"
             self._part.chords.begin(group, body, self.app.GroupResult(group + body[CALL], *rest).as_tuple())
             return
-        outbox_chords.forget(body)
-        body.pop(CALL, None)
+        if body:  # A frozen body may still have the state of an earlier call.
+            outbox_chords.forget(body)
+            body.pop(CALL, None)
         key = self.get_key_for_chord(group) + CALLS
         (call,) = self.client.change_notes([("count", key, _caller(group), self._chord_seconds)])
         if call > 1:

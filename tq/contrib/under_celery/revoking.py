@@ -47,8 +47,8 @@ def _revoke(client: Client, id: str) -> None:
     first = id_of(id)
     if first is None:
         return
-    error = client.cancel_many([first, *_later_runs(client, first)], grace=ENDLESS)[0].error
-    if isinstance(error, NotFound) and not error.detail.get("purged"):
+    runs = client.cancel_many([first, *_later_runs(client, first)], grace=ENDLESS)
+    if all(isinstance(run.error, NotFound) and not run.error.detail.get("purged") for run in runs):
         _submit_placeholder(client, first)
         client.cancel_many([first], grace=ENDLESS)
 
