@@ -5,8 +5,13 @@ from __future__ import annotations
 import logging
 import logging.config
 import os
+import signal
+import threading
 from pathlib import Path
 
+import trio
+
+from tq.verdicts import Stopped
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 
@@ -53,3 +58,25 @@ async def on_trio(payload: bytes, ctx: Context) -> None:
 @HANDLERS.handler("asyncio", executor="asyncio")
 async def on_asyncio(payload: bytes, ctx: Context) -> None:
     say(ctx)
+
+
+@HANDLERS.handler("slow thread")
+@HANDLERS.handler("slow process", executor="process")
+def slow(payload: bytes, ctx: Context) -> None:
+    log.info("waiting")
+    while not ctx.cancelled:
+        threading.Event().wait(0.05)
+    raise Stopped
+
+
+@HANDLERS.handler("slow trio")
+async def slow_on_trio(payload: bytes, ctx: Context) -> None:
+    log.info("waiting")
+    await trio.sleep_forever()
+
+
+@HANDLERS.handler("killed", executor="process")
+def killed(payload: bytes, ctx: Context) -> None:
+    if not ctx.crashes:
+        log.info("waiting")
+        os.kill(os.getpid(), signal.SIGKILL)

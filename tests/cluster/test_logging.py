@@ -36,6 +36,26 @@ def test_what_a_task_logs_is_not_lost(ground: Ground, shared_broker: Broker, cli
         assert_kept(end)
 
 
+def test_timeouts_and_crashes_keep_their_last_lines(
+    ground: Ground, shared_broker: Broker, client: Client, queue: str
+) -> None:
+    environ = {"TQ_TEST_FOLDER": str(ground.folder)}
+    worker = ground.worker(
+        shared_broker, "tests.cluster.logging_handlers", "--queues", queue, name="worker", path=[ROOT], environ=environ
+    )
+    worker.start()
+    outcomes = {client.submit("killed", queue=queue).id: "crashed"}
+    for name in ("slow thread", "slow process", "slow trio"):
+        outcomes[client.submit(name, queue=queue, retry=Retry(max_attempts=1), timeout=2).id] = "timed_out"
+    for id in outcomes:
+        client.wait(id, WAIT_S)
+    assert worker.stop() == 0
+    for id, outcome in outcomes.items():
+        (attempt,) = [attempt for attempt in client.get(id).history if attempt.outcome == outcome]
+        assert attempt.error is not None
+        assert "info shop: waiting" in attempt.error[2]
+
+
 def assert_kept(end: TaskInfo) -> None:
     assert end.error is not None
     head, line, blank, trace, *_ = end.error[2].splitlines()

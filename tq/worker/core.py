@@ -75,6 +75,7 @@ LATE_MS: Final = 1_000  # a step so much behind its time means that we could not
 FOREVER_MS: Final = limits.DURATION_MS_MAX
 SLOTS: Final = "slots"  # a feature of brokers: they take claims for more than can begin
 STEPS: Final = "steps"  # another one: they keep what tasks remember
+LAST_LINES: Final = "last_lines"  # a feature of brokers: they store the log lines of timeouts and crashes
 GATHER_MS: Final = 5
 LEAVE_MS: Final = 1_000  # for what is in flight after GOAWAY
 CLOSE_MS: Final = 3_000  # for the last words
@@ -182,6 +183,7 @@ class WorkerCore:
         self.asides.connected([job.context for job in self.jobs.running.values()])
         self.leader = None
         self.jobs.knows_slots = SLOTS in hello.features
+        self.jobs.last_lines.is_supported = LAST_LINES in hello.features
         self.asides.remembers = STEPS in hello.features
         self.statistics.connections += 1
 
@@ -277,6 +279,8 @@ class WorkerCore:
             self._add_reports(out, now_ms, GATHER_MS if len(self.ahead) and not claims else 0)
         if asides.is_busy and self.session is not None:
             out += asides.take(self._next_rid, self.session, now_ms)
+        if self.session is not None:
+            out += self.jobs.last_lines.take(self._next_rid, self.session)
         out += claims
         if self.session is None:
             self._add_register(out)

@@ -37,6 +37,8 @@ class Job:
         "is_ended",
         "is_given_up",
         "payload",
+        "read_lines",
+        "sent_lines",
         "timeout_ms",
         "why",
     )
@@ -55,6 +57,15 @@ class Job:
         self.begun_ms = 0  # monotonic: when it got its slot
         self.following: Job | None = None  # has the slot now, by ``Follow``
         self.is_begun = False  # by the executor itself, behind another job
+        self.read_lines: Callable[[], list[str]] | None = None  # set by an executor that runs it in another process
+        self.sent_lines: list[str] | None = None  # by ``LastLines``
+
+    def last_lines(self) -> list[str]:
+        """Return the last lines that the attempt has logged so far."""
+        if self.read_lines is not None:
+            return self.read_lines()
+        logged = self.context.logged
+        return [] if logged is None else logged.lines()
 
     def __repr__(self) -> str:
         return f"<Job {self.handler.type} {self.context.id}>"

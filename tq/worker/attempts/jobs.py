@@ -36,6 +36,7 @@ from tq.words import CANCELLED, COMPLETE, FAIL, RELEASE, SNOOZE, UNSTARTED, WAIT
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, OnFailure
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.job import Job, Why
+from tq.worker.attempts.last_lines import EARLY_MS, LastLines
 from tq.worker.attempts.outcomes import CRASHED, ELSEWHERE, STOPPED
 from tq.worker.attempts.prefetch import HELD_MS, Prefetch
 from tq.worker.context import Channel, Context, is_last
@@ -51,7 +52,9 @@ GRACE: Final = 0  # kinds of timers
 TIMEOUT: Final = 1
 DEADLINE: Final = 2
 ASIDE: Final = 3
+LINES: Final = 4
 ASIDE_MS: Final = 10_000  # for a function that is put aside, to end by itself
+UNREPORTED: Final = (Why.TIMEOUT, Why.DEADLINE, Why.LOST)  # the broker records these ends without the worker
 
 Note = Callable[[str, dict[str, Any]], None]
 """Have something logged: the event, and its values."""
@@ -92,6 +95,7 @@ class Jobs:
         self.to_start: list[Job] = []
         self.to_stop: list[Job] = []
         self.to_kill: list[Job] = []
+        self.last_lines = LastLines()
         self.on_failure: OnFailure | None = None
         self._handlers = handlers
         self._clock = clock
@@ -137,6 +141,8 @@ class Jobs:
                 self._give_up(job)
             elif kind == ASIDE:
                 self._cut(job, now_ms)
+            elif kind == LINES:
+                self.last_lines.send(job)
             elif job.why is None:
                 self._stop(job, Why.DEADLINE if kind == DEADLINE else Why.TIMEOUT, STOP_GRACE_MS)
 
@@ -161,10 +167,13 @@ class Jobs:
         if deadline_ms is not None:
             ends.append((deadline_ms - self._log_offset_ms, job.fence, DEADLINE))
         timers = self._timers
-        if len(timers) > 2 * len(self.running) + 1_000:
+        if len(timers) > 4 * len(self.running) + 1_000:
             timers[:] = [timer for timer in timers if timer[1] in self.running]
             heapq.heapify(timers)
-        heapq.heappush(timers, min(ends))
+        end = min(ends)
+        heapq.heappush(timers, end)
+        if self.last_lines.is_supported:
+            heapq.heappush(timers, (end[0] - min(EARLY_MS, (end[0] - now_ms) // 4), job.fence, LINES))
 
     # ---- grants ------------------------------------------------------------------------------------
 
@@ -272,6 +281,8 @@ class Jobs:
         outcome = said[0]
         if job.why is not None:
             self._notify_if_overdue(job)
+        if outcome == CRASHED or job.why in UNREPORTED:
+            self.last_lines.send(job)
         if job.is_given_up:
             self._statistics.stopped += 1
             return
@@ -397,6 +408,8 @@ class Jobs:
         if job.why is None:
             job.why = why
             self.to_stop.append(job)
+            if why in UNREPORTED:
+                self.last_lines.send(job)
             if grace_ms is not None:
                 heapq.heappush(self._timers, (self._clock.monotonic_ms() + grace_ms, job.fence, GRACE))
             self._note("told a handler to stop", {"id": context.id, "type": context.type, "why": why.value})

@@ -21,22 +21,22 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from queue import SimpleQueue
 from typing import Any
 
-from tq import limits, logs, user_logging
+from tq import limits
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.protocol.outcomes import Said, error_of, failed
 from tq.verdicts import Stopped
 from tq.worker.attempts.inputs import Got, Inputs, Rows
 from tq.worker.attempts.outcomes import SAID_STOPPED, STOPPED, raised
 from tq.worker.context import Context, Saved, working
-from tq.worker.executors import pipe
+from tq.worker.executors import pipe, shared_lines
 from tq.worker.executors.frame import call
 from tq.worker.executors.interrupt import interrupt, take_back
 from tq.worker.handlers import Handler, Handlers, load
-from tq.worker.log import facts, heard, kept
+from tq.worker.log import kept, mirror_to, set_up
 from tq.worker.middleware import dressed
 from tq.worker.process_state import forks, telemetry
 from tq.worker.process_state.leftovers import are_many
@@ -59,12 +59,14 @@ def main(
     forks.guard()
     for number in forks.SIGNALS:
         signal.signal(number, lambda _number, _frame: None)  # the worker decides; handlers' own children get defaults
-    channel = Channel(descriptor, f"/proc/{parent}/fd/{spare}")
+    spare_path = f"/proc/{parent}/fd/{spare}"
+    channel = Channel(descriptor, spare_path)
     with ExitStack() as stack, working():
         try:
             if log_level:
-                logs.configure(log_level, log_format, facts, heard=heard)
-                user_logging.hear(log_level, heard)
+                set_up(log_level, log_format)
+                with suppress(OSError):  # Without shared memory, only failed attempts keep their last lines.
+                    mirror_to(shared_lines.Writer(spare_path).write)
                 stack.enter_context(kept())
             loaded = load(target)
             names = plan(loaded.handlers, loaded.resources).child
@@ -121,6 +123,7 @@ class Channel:
         """The last word of this process, which the pipe cannot take."""
         try:
             with os.fdopen(os.open(self._spare, os.O_WRONLY), "wb") as file:
+                file.seek(shared_lines.RING_BYTES)
                 file.write(pipe.pack(fields))
         except OSError:  # the worker is gone, or this system has no such place: then it is a crash
             return

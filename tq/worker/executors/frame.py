@@ -21,7 +21,7 @@ from tq.worker.attempts.inputs import afill, fill
 from tq.worker.attempts.outcomes import SAID_STOPPED, completed, raised
 from tq.worker.context import CURRENT, Context, is_last
 from tq.worker.handlers import Handler
-from tq.worker.log import tell_put_off, tell_unused, with_last_lines
+from tq.worker.log import tell_left_out, tell_put_off, tell_unused, with_last_lines
 from tq.worker.process_state import forks
 from tq.worker.steps.waiting import afinish, arecall, finish, recall
 from tq.worker.steps.writing import NeedsUpgrade
@@ -64,10 +64,12 @@ async def acall(handler: Handler, payload: bytes, context: Context, cancelled: t
             await arecall(context.memory)
         result = await handler.function(payload, context)
     except cancelled:
+        tell_left_out(context)
         raise
     except BaseExceptionGroup as group:
         _cancels, errors = group.split(cancelled)
         if errors is None:
+            tell_left_out(context)
             raise
         # Also on its way out: what failed while it was cancelled is its outcome.
         said = _of(errors, context, handler)

@@ -41,10 +41,10 @@ from tq.words import UNSTARTED
 from tq.worker.attempts.inputs import Page
 from tq.worker.attempts.job import Done, Job, Why
 from tq.worker.attempts.outcomes import SAID_STOPPED, crashed
-from tq.worker.executors import pipe
+from tq.worker.executors import pipe, shared_lines
 from tq.worker.executors.forked import Forked
 from tq.worker.executors.recycling import Life, Recycling
-from tq.worker.log import get_log
+from tq.worker.log import get_log, tell_left_out
 from tq.worker.process_state import forks
 from tq.worker.process_state.surroundings import ProcessState
 from tq.worker.process_state.usage import rss_bytes
@@ -80,8 +80,10 @@ class ForkServer(Protocol):
 
 
 class Spare:
-    """A place in memory where a child leaves an outcome that its pipe cannot take.
-    Linux has such places, others do without."""
+    """Memory that outlives a child, on Linux only.
+
+    It holds the child's last log lines, followed by an outcome that the child could not send through its pipe.
+    """
 
     def __init__(self) -> None:
         make = getattr(os, "memfd_create", None)
@@ -90,9 +92,13 @@ class Spare:
     def read(self) -> list[list[Any]]:
         if self.number < 0:
             return []
-        os.lseek(self.number, 0, os.SEEK_SET)
+        os.lseek(self.number, shared_lines.RING_BYTES, os.SEEK_SET)
         with os.fdopen(self.number, "rb", closefd=False) as file:
             return pipe.Unpacker().feed(file.read())
+
+    def lines(self, fence: int) -> tuple[list[str], int]:
+        """See ``shared_lines.read``."""
+        return ([], 0) if self.number < 0 else shared_lines.read(self.number, fence)
 
     def close(self) -> None:
         if self.number >= 0:
@@ -189,6 +195,7 @@ class Processes:
                 self._done(job, failed("OSError", f"no child process could be started: {error.strerror}", ""))
                 return
         job.handle = child
+        job.read_lines = lambda: child.spare.lines(job.fence)[0]
         child.loading = trio.CancelScope()
         self._nursery.start_soon(self._run, job, child)
 
@@ -241,6 +248,9 @@ class Processes:
             # A handler that has closed the pipe has its time all the same, until somebody tells it to stop.
             await _end_of(child.process, WAIT_S, lambda: job.why is None)
             said = _last_word(child, job)
+            lines, left_out = child.spare.lines(job.fence)
+            job.read_lines = lambda: lines
+            tell_left_out(job.context, left_out)
             self._forget(child)
             self._end(job, said)
             return
