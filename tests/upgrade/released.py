@@ -17,20 +17,24 @@ ROOT = Path(__file__).parents[2]
 
 @attrs.frozen
 class Release:
-    """
+    """A released version.
+
     Attributes:
-        formats: the newest of log entries that it knows.
-        has_workflows: and schedules, groups, limits, keys, notes; and a page.
+        formats: The newest log entry format that it supports.
+        has_workflows: It has workflows, schedules, groups, limits, API keys, notes and the web UI.
+        has_steps: It has durable tasks.
     """
 
     commit: str
     formats: int
     has_workflows: bool
+    has_steps: bool = False
 
 
-FIRST = Release("be9228d", 2, has_workflows=False)  # 0.1.0: stores of format 1, protocol 1
-SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backups of format 1
-RELEASES = [FIRST, SECOND]
+FIRST = Release("be9228d", 2, has_workflows=False)  # 0.1.0: store format 1, protocol 1
+SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backup format 1
+THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: step records, the outbox table
+RELEASES = [FIRST, SECOND, THIRD]
 
 
 def unpack(folder: Path, commit: str) -> Path:

@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 
 from tests.upgrade import life, life_of_workflows, released
+from tests.upgrade.suspended import suspend_orders
 from tq import Client
 from tq.bench.processes import TQ, Broker, Ground
 
@@ -47,6 +48,8 @@ def keep(release: released.Release) -> Path:
             life.live(client, "life")
             if release.has_workflows:
                 life_of_workflows.live(client, "flows")
+                if release.has_steps:
+                    suspend_orders(ground, broker.address, code)
                 _keep_backup(release, broker, code)
         assert broker.stop() == 0, broker.tail()
         state = subprocess.run(

@@ -16,6 +16,9 @@ TASKS = {
     "25ce1269": {
         "waiting": 2, "scheduled": 5, "pending": 6, "completed": 4, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
     },
+    "440c2742": {
+        "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+    },
 }  # fmt: skip
 
 

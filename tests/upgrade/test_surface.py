@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.upgrade.conftest import Old
-from tests.upgrade.released import SECOND, unpack
+from tests.upgrade.released import SECOND, THIRD, unpack
 from tq.moved import homes
 
 Surface = dict[str, list[str]]
@@ -49,8 +49,9 @@ def test_all_that_a_release_offered_is_there(old: Old, today: tuple[Surface, Sur
     assert asked == {}
 
 
-def test_a_module_of_the_last_release_is_found_where_it_was(tmp_path: Path) -> None:
-    code = unpack(tmp_path, SECOND.commit)
+@pytest.mark.parametrize("commit", [SECOND.commit, THIRD.commit])
+def test_released_module_paths_can_be_imported(tmp_path: Path, commit: str) -> None:
+    code = unpack(tmp_path, commit)
     modules = [".".join(path.relative_to(code).with_suffix("").parts) for path in code.rglob("*.py")]
     assert len(modules) > 500
     assert [name for name in modules if find_spec(homes().get(name, name)) is None] == []

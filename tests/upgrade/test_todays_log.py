@@ -47,7 +47,7 @@ for index, data in entries:
 @pytest.mark.usefixtures("quiet")
 @pytest.mark.parametrize(
     ("old", "seed"),
-    [*((released.FIRST, seed) for seed in WITHOUT), *((released.SECOND, seed) for seed in WITH_KEYS)],
+    [(release, seed) for release in released.RELEASES for seed in (WITH_KEYS if release.has_workflows else WITHOUT)],
     indirect=["old"],
     ids=lambda value: getattr(value, "commit", value),
 )
