@@ -44,7 +44,6 @@ from tq.worker.attempts.failure import Failure, OnFailure
 from tq.worker.attempts.outcomes import completed, name_of
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
-from tq.worker.log import get_log
 
 Function = Callable[[bytes, Context], Any]
 
@@ -117,6 +116,8 @@ def notifier(layers: Sequence[Middleware]) -> OnFailure | None:
             try:
                 variables.copy().run(observer.failed_outside, failure, saw_error=saw_error)
             except Exception:  # noqa: BLE001 - reporting an error must not stop the worker
+                from tq.worker.log import get_log  # needs structlog, which tq-client does not install
+
                 get_log().exception("could not report a failed attempt", middleware=type(observer).__name__)
 
     return notify if observers else None
