@@ -46,10 +46,6 @@ def backup(
     verify: Annotated[
         bool, typer.Option("--verify", help="Only read FILE: is it complete, and what does it have?")
     ] = False,
-    allow_stale: Annotated[
-        bool,
-        typer.Option("--allow-stale", help="Without a leader, copy one node's state. Recent tasks can be missing."),
-    ] = False,
     common: Common = COMMON,
 ) -> None:
     """Write all tasks, results and settings to FILE, as of one moment, while the cluster runs.
@@ -65,7 +61,7 @@ def backup(
     elif file != STANDARD:
         _check_target(file)
         with connect(context, common) as client:
-            _see_all(client, allow_stale=allow_stale)
+            _see_all(client)
             head = _write(client, here.now, file)
     else:
         if here.is_terminal():
@@ -73,7 +69,7 @@ def backup(
         if common.output is not Format.TABLE:
             fail("standard output takes the backup: leave --output out", USAGE)
         with connect(context, common) as client:
-            _see_all(client, allow_stale=allow_stale)
+            _see_all(client)
             head = _pipe(client, here.now)
     if common.output is Format.TABLE:
         made = times.moment(head.time_ms / 1000)
@@ -190,24 +186,20 @@ def _copy(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
     return head
 
 
-def _see_all(client: Any, *, allow_stale: bool) -> None:
+def _see_all(client: Any) -> None:
     """Get the latest committed index from the leader, so that the backup includes everything up to it.
 
+    Without a leader this only warns, because a backup matters most after the cluster has lost its quorum.
+
     Raises:
-        BrokerUnavailable: no broker can be reached, or no leader responded and ``allow_stale`` is false.
+        BrokerUnavailable: no member of the cluster can be reached.
     """
     try:
         client.list(limit=1, linearizable=True, timeout=LEADER_SECONDS)
     except (BrokerUnavailable, NotLeader) as error:
         if isinstance(error, BrokerUnavailable) and not error.detail.get("sent"):
             raise
-        if not allow_stale:
-            raise BrokerUnavailable(
-                f"no backup was made, because no leader confirmed that it would be up to date ({error.message}). "
-                "Use `--allow-stale` to copy the state of one node anyway",
-                detail={"is_answered": True},
-            ) from error
-        say(f"this is the state of one node, and the latest tasks may be missing ({error.message})")
+        say(f"no leader responded, so the latest tasks may be missing from this backup ({error.message})")
 
 
 def _parts(client: Any, part: Any) -> Iterator[bytes]:

@@ -112,7 +112,7 @@ def test_it_is_whole_or_not_there(tmp_path: Path, state: bytes) -> None:
 def test_without_a_leader_it_is_made_with_a_warning(tmp_path: Path, state: bytes) -> None:
     cluster = Cluster(state)
     cluster.answers["list"] = BrokerUnavailable("nobody leads", detail={"sent": True})
-    done = run(cluster, "backup", str(tmp_path / "b"), "--allow-stale")
+    done = run(cluster, "backup", str(tmp_path / "b"))
     assert done.exit_code == 0
     assert "may be missing" in done.stderr
 
