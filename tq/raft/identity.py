@@ -320,10 +320,6 @@ class Identity:
         if self._marks is not None:
             self._marks.draw()
 
-    def is_older_copy(self, ident: Ident) -> bool:
-        """Whether that directory was refused as one when it last said its marks; ``ident`` need not have them."""
-        return self._marks is not None and self._marks.is_refused(ident.node_id, ident.incarnation)
-
     def judge(self, ident: Ident) -> str | None:
         """Why the node behind ``ident`` is refused, or None."""
         if ident.node_id == self._record.node_id:

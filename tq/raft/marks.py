@@ -78,11 +78,6 @@ class MarkBook:
         self._note(node_id, Seen(incarnation, marks))
         return None
 
-    def is_refused(self, node_id: str, incarnation: bytes | None) -> bool:
-        """Whether the last that came under that name was an older copy."""
-        seen = self._seen.get(node_id)
-        return seen is not None and seen.incarnation == incarnation and seen.refused_number > 0
-
     def _note(self, node_id: str, seen: Seen) -> None:
         if self._seen.get(node_id) != seen:
             self._seen[node_id] = seen

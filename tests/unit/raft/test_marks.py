@@ -71,12 +71,10 @@ def test_an_older_copy_is_refused_however_often_it_is_started(group: Group, star
         assert "older copy" in (group.n3_says() or "")
     group.restart("n3")
     assert "older copy" in (group.n3_says() or "")
-    assert group.nodes["n3"].is_older_copy(group.nodes["n2"].ident())
 
     group.disks["n2"] = latest  # as it should have been
     group.restart("n2")
     assert group.n3_says() is None
-    assert not group.nodes["n3"].is_older_copy(group.nodes["n2"].ident())
 
 
 def test_a_copy_that_was_made_while_the_broker_ran_is_noticed_by_the_marks_of_that_run(group: Group) -> None:
@@ -99,9 +97,7 @@ def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Grou
     for ident in late[:-1]:
         for _ in range(2):
             assert "older copy" in (group.nodes["n3"].judge(ident) or "")
-            assert group.nodes["n3"].is_older_copy(ident)
         assert group.n3_says() is None
-        assert not group.nodes["n3"].is_older_copy(ident)
     group.restart("n2")
     assert group.n3_says() is None
 
