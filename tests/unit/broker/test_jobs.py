@@ -127,3 +127,14 @@ def test_who_has_some_queues_has_the_jobs_of_those() -> None:
         with pytest.raises(NotFound):
             ana.call(kind, JOB)
     assert admin.call(m.Audit).rows[0]["what"] == "tasks.cancel"
+
+
+def test_a_dry_run_omits_a_task_that_is_purged_while_it_counts(world, monkeypatch):
+    peer = world.connect()
+    monkeypatch.setattr("tq.machine.views.dry_run.ENDED_PAGE", 1)
+    ids = [task_id(n) for n in range(100)]
+    peer.submit(*[task(n) for n in range(100)])
+    peer.call(m.CancelTask, ids, 0)
+    rid = peer.ask(m.DryRun, "purge", {})
+    peer.call(m.PurgeTasks, JOB, ids[:1], None)
+    assert [row["id"] for row in peer.answer(rid).tasks] == ids[1 : limits.DRY_RUN_SHOWN]

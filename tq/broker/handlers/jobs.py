@@ -4,7 +4,7 @@ the log, slice by slice (``leader/services/slices.py``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, Final
 
 import attrs
@@ -19,12 +19,13 @@ from tq.broker.node.replica import Replica
 from tq.errors import Conflict, InvalidRequest, NotFound, TqError
 from tq.machine import commands
 from tq.machine.tasks import jobs
-from tq.machine.tasks.task import Task
+from tq.machine.tasks.task import unpack
 from tq.machine.views import queries
-from tq.machine.views.dry_run import dry_run
+from tq.machine.views.dry_run import PAGE_BYTES, dry_run
 from tq.machine.views.filters import Filter
-from tq.machine.views.show import show
+from tq.machine.views.show import show, shown_bytes
 from tq.protocol import messages as m
+from tq.store.tables import Table
 from tq.words import JOB_CANCEL, JOB_VERBS
 from tq.world import Clock
 
@@ -112,23 +113,34 @@ class JobRequests:
     def _count(self, asker: Asker, message: m.DryRun, verb: int, wanted: Filter) -> Iterator[None]:
         txn, as_of_ms = self._replica.txn, self._replica.log_time.cut_ms()
         end_ms = self._clock.monotonic_ms() + limits.DRY_RUN_MS
-        first: list[Task] = []
+        first: list[bytes] = []
         count, undos, is_whole = 0, 0, True
         for page in dry_run(txn, verb, wanted, as_of_ms):
             if message.limit is not None:
                 page = page[: message.limit - count]
             count += len(page)
             undos += queries.undos(txn, page) if message.undos and verb == JOB_CANCEL else 0
-            first += page[: limits.DRY_RUN_SHOWN - len(first)]
+            first += [task.id for task in page[: limits.DRY_RUN_SHOWN - len(first)]]
             if count == message.limit:
                 break
             if self._clock.monotonic_ms() >= end_ms:
                 is_whole = False
                 break
             yield
-        may_read = asker.principal.permissions & Permission.READ
-        rows = [without_strangers(txn, asker, show(txn, task, 0)) for task in first[:count]] if may_read else []
+        rows = (yield from self._show(asker, first)) if asker.principal.permissions & Permission.READ else []
         asker.send(m.DryRunReply(message.rid, self._replica.applied_index, count, is_whole, rows, as_of_ms, undos))
+
+    def _show(self, asker: Asker, ids: list[bytes]) -> Generator[None, None, list[dict[str, Any]]]:
+        """Show the tasks that a dry run has matched, except those that were purged in the meantime."""
+        txn, rows = self._replica.txn, []
+        for id in ids:
+            raw = txn.get(Table.TASKS, id)
+            if raw is not None:
+                task = unpack(id, raw)
+                rows.append(without_strangers(txn, asker, show(txn, task, 0)))
+                if task.spec_bytes + shown_bytes(rows[-1]) >= PAGE_BYTES // limits.DRY_RUN_SHOWN:
+                    yield
+        return rows
 
 
 def shown(job: jobs.Status) -> dict[str, Any]:

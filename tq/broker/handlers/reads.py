@@ -7,7 +7,7 @@ majority that no other node leads (``linearizable``). WAIT_TASK waits for the en
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import attrs
@@ -26,6 +26,7 @@ from tq.errors import PayloadTooLarge
 from tq.machine.schedules import crons
 from tq.machine.views import queries
 from tq.machine.views.listing import list_seen
+from tq.machine.views.show import shown_bytes
 from tq.protocol import messages as m
 from tq.spec import parse
 from tq.words import END_NAMES
@@ -51,7 +52,7 @@ class Reads:
     def get(self, asker: Asker, message: m.GetTask) -> None:
         def reply() -> tuple[m.Message, int]:
             task = self._task(asker, message.id, message.parts)
-            return m.GetReply(message.rid, self._replica.applied_index, task), _carried_bytes(task)
+            return m.GetReply(message.rid, self._replica.applied_index, task), shown_bytes(task)
 
         self._at(
             asker,
@@ -97,7 +98,7 @@ class Reads:
         def reply() -> tuple[m.WaitReply, int]:
             task = self._task(asker, id, message.parts)
             ended = task["state"] in END_NAMES
-            return m.WaitReply(rid, self._replica.applied_index, ended, task), _carried_bytes(task)
+            return m.WaitReply(rid, self._replica.applied_index, ended, task), shown_bytes(task)
 
         def ended(_in_time: bool) -> None:
             asker.on_close.pop(rid, None)
@@ -235,7 +236,3 @@ class Reads:
             )
         else:
             self._replica.once_applied(asker, rid, min_index, go_on)
-
-
-def _carried_bytes(task: Mapping[str, Any]) -> int:
-    return len(task.get("payload") or b"") + len(task.get("result") or b"")
