@@ -51,8 +51,12 @@ class IdMaker:
         """``count`` ids as whole numbers, rising; ``n.to_bytes(16, "big")`` is the id."""
         ms = max(self._clock.wall_ms(), self._ms)
         ids = self._counters.get(ms)
-        if ids is None:
+        while ids is None:
             ids = self._begin(ms)
+            if ms < self._ms:
+                # This caller was delayed, so the counter may be a second one for its millisecond, with lower IDs.
+                ms = self._ms
+                ids = self._counters.get(ms)
         return list(islice(ids, count))
 
     def _begin(self, ms: int) -> Iterator[int]:
@@ -60,9 +64,10 @@ class IdMaker:
         head = ms << 80 | _VERSION | (chance & 0xFFF) << 64 | _VARIANT
         counters = self._counters
         ids = counters.setdefault(ms, counter(head | (chance >> 12) % _STARTS))
-        for old_ms in list(counters)[:-_KEPT]:
+        if ms > self._ms:
+            self._ms = ms
+        for old_ms in sorted(counters)[:-_KEPT]:
             counters.pop(old_ms, None)
-        self._ms = ms
         return ids
 
 

@@ -65,6 +65,32 @@ def test_whoever_asks_in_the_middle_of_another_gets_ids_of_his_own() -> None:
     assert len({*ids, *inner}) == len(ids) + len(inner)
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_ids_rise_for_a_caller_that_is_delayed_while_others_advance(seed):
+    class DelayingClock(VirtualClock):
+        delays = False
+
+        def wall_ms(self):
+            now_ms = super().wall_ms()
+            return DelayedRead(now_ms) if self.delays else now_ms
+
+    class DelayedRead(int):
+        def __hash__(self):
+            """Let other callers run between the choice of the millisecond and the lookup of its counter."""
+            if clock.delays:
+                clock.delays = False
+                for _ in range(20):
+                    clock.advance_ms(1)
+                    made(maker, 1)
+            return super().__hash__()
+
+    clock = DelayingClock()
+    maker = IdMaker(clock, SeededRandom(seed))
+    first = made(maker, 1)
+    clock.delays = True
+    assert made(maker, 1) > first
+
+
 def test_threads_get_rising_ids_that_nobody_else_has() -> None:
     maker = IdMaker(RealClock(), RealRandom())
     taken: list[list[bytes]] = [[] for _ in range(4)]
