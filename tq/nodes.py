@@ -235,7 +235,7 @@ class _Others:
         if "refused_kind" in way:
             return None if way["refused_kind"] is None else str(way["refused_kind"])
         # Before 0.4.0, brokers report an empty data directory only in the text of the reason.
-        return RefusalKind.EMPTY if f"run tq cluster add {node['id']};" in str(node.get("reason")) else None
+        return RefusalKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
 
 
 def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
