@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.test_cluster_scripts import Talk
-from tests.sim.test_grown_brokers import add, change
+from tests.sim.test_grown_brokers import add, change, newcomers
 from tq.broker.broker import REMOVED_DRAIN_MS
-from tq.errors import NotLeader
+from tq.broker.offline import rebuild
+from tq.errors import InvalidRequest, NotLeader
 from tq.protocol import messages as m
 from tq.protocol.peer import REMOVED
+from tq.raft import removal
+from tq.raft.advice import removed_text
 from tq.sim.cluster import SimCluster
 
 
@@ -51,3 +54,38 @@ def test_existing_connections_are_closed(cluster: SimCluster) -> None:
     remove(cluster, "n4")
     cluster.run(REMOVED_DRAIN_MS + 1_000)
     assert all(connection.is_closed for connection in cluster.broker("n4").connections)
+
+
+@pytest.mark.parametrize("name", ["n1", "n4"], ids=["voter", "standby"])
+def test_the_removal_outlasts_a_restart_while_no_member_is_reachable(cluster: SimCluster, name: str) -> None:
+    remove(cluster, name)
+    cluster.streams.isolate(name, cluster.hosts.keys() - {name})
+    cluster.lose_power(name)
+    cluster.start(name)
+    cluster.run(500)
+    with pytest.raises(NotLeader):
+        Talk(cluster, name).call(m.Queues)
+
+
+def test_a_node_that_is_added_again_serves_after_a_restart(cluster: SimCluster) -> None:
+    remove(cluster, "n4")
+    host = cluster.hosts["n4"]
+    assert host.identity is not None
+    cluster_id = host.identity.cluster_id
+    cluster.kill("n4")
+    rebuild.begin(host.disk, host.random.fork(), "n4", cluster_id)
+    host.disk.rename(f"lost-1/{removal.FILE_NAME}", removal.FILE_NAME)  # as if a crash had left it behind
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 10_000, "n4 is waiting")
+    change(cluster, "add", "n4")
+    cluster.run(2_000)
+    cluster.kill("n4")
+    cluster.start("n4")
+    assert not cluster.broker("n4").routing.is_removed
+
+
+def test_adding_a_removed_node_that_is_still_running_asks_for_a_restart(cluster: SimCluster) -> None:
+    remove(cluster, "n4")
+    with pytest.raises(InvalidRequest) as rejected:
+        change(cluster, "add", "n4")
+    assert removed_text("n4") in rejected.value.message

@@ -51,6 +51,8 @@ def new_node(
         **(as_configured | others),
     )  # fmt: skip
     identity.begin_log()
+    node.voting.set_removed(is_removed=identity.is_removed)
+    node.voting.on_removed = lambda: identity.set_removed(is_removed=node.voting.removed)
     return node
 
 
@@ -140,7 +142,7 @@ class Member:
     def _heard_farewell(self, code: bytes, words: str) -> None:
         """Raises DataDamaged: this node leads alone, beside its cluster."""
         if code == REMOVED:  # whoever led may have died before it could say so
-            self.node.voting.removed = True
+            self.node.voting.set_removed(is_removed=True)
         elif self.node.voting.alone:
             raise DataDamaged(alone_text(words))
 

@@ -63,7 +63,7 @@ import attrs
 
 from tq import cbor, limits
 from tq.errors import ConfigError, DataDamaged, InternalError, StorageFailed
-from tq.raft import advice, small_files
+from tq.raft import advice, removal, small_files
 from tq.raft.advice import KEEP, REBUILD, emptied_text, forgotten_text, lost_text, others_text, removed_text
 from tq.raft.marks import MarkBook
 from tq.raft.members import PATH as MEMBERS_PATH
@@ -239,6 +239,15 @@ class Identity:
     def joins(self) -> bool:
         """This directory takes the place of a lost one: it votes when the log says so."""
         return self._record.joins
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this node has learned that it was removed from its cluster. Raises StorageFailed."""
+        return removal.is_stored(self._disk, self._record.incarnation)
+
+    def set_removed(self, *, is_removed: bool) -> None:
+        """Store ``is_removed`` durably. Raises StorageFailed."""
+        removal.store(self._disk, self._record.incarnation, is_removed=is_removed)
 
     def begin_log(self) -> None:
         """There is one from now on; before it, this node gives no vote and acknowledges nothing."""

@@ -61,6 +61,7 @@ class Voting:
         alone: this node is the only voter.
         is_whole: all members vote, and none is to go: growing.py has nothing to do.
         removed: this node was told that it votes no more, by a leader whose entry it may never get.
+        on_removed: called when ``removed`` has changed.
         on_change: called when other data directories may count than before: in
             force, or committed. It must only take note.
 
@@ -79,6 +80,7 @@ class Voting:
         self._founders = {id: Admission(incarnation, 0) for id, incarnation in (founders or {}).items()}
         self._listed = journal.members.current
         self.removed = False
+        self.on_removed: Callable[[], None] = _nothing
         self.on_change: Callable[[], None] = _nothing
         self._read()
         self._open_index = self.listed_index  # of a list that is not committed, as far as was noticed
@@ -111,7 +113,7 @@ class Voting:
         self.alone = self.voters == (self._node_id,)
         self.is_whole = all(id in self.voters and seat.standing is Standing.VOTES for id, seat in self.admitted.items())
         if self._node_id in self.voters:
-            self.removed = False
+            self.set_removed(is_removed=False)
 
     @property
     def listed_index(self) -> int:
@@ -171,7 +173,12 @@ class Voting:
 
     def was_removed(self, index: int) -> None:
         """A leader says that entry ``index`` takes this node's vote. What the log has of later entries counts more."""
-        self.removed = self._node_id not in self.voters or index > self._journal.last_index
+        self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
+
+    def set_removed(self, *, is_removed: bool) -> None:
+        if is_removed != self.removed:
+            self.removed = is_removed
+            self.on_removed()
 
     def change(
         self, voters: list[str], committed_index: int, *, waits: bool, incarnation: bytes | None = None

@@ -17,6 +17,7 @@ from tq.broker.leader.replacing import Done, Replacing, name_of, names_of
 from tq.broker.leader.waiting_room import WaitingRoom
 from tq.config import PeerEntry
 from tq.errors import Backpressure, InvalidRequest, TqError
+from tq.raft.advice import removed_text
 from tq.raft.members import Standing
 from tq.raft.transport.refusals import Refusal
 from tq.words import listed
@@ -172,6 +173,8 @@ class Adding:
             raise InvalidRequest(f"cannot add {name}: {refusal.text}")
         if (reason := self.last_refusal(name)) is not None and newcomer is None:
             raise InvalidRequest(f"cannot add {name}: it is not connected, and its last attempt was rejected: {reason}")
+        if newcomer is None and name in self._node.voting.former_members:
+            raise InvalidRequest(f"cannot add {name} yet: {removed_text(name)}")
         if newcomer is None:
             waiting = [found.entry.id for found in self.waiting_room.newcomers]
             who_does = f" ({listed(waiting)} wait{'s' if len(waiting) == 1 else ''} to be added)" if waiting else ""
