@@ -1,12 +1,7 @@
-"""The client for coroutines, on trio and on asyncio: the verbs of ``Client``, awaited.
+"""The asynchronous client for asyncio and trio, with its worker session and event iterator.
 
-``verbs.py`` and ``session.py`` have the verbs with their words, ``core`` decides, ``async_shell`` has the tasks. Any
-number of tasks may use one client: their requests share one connection and do not wait for each other. It belongs to
-the event loop it was opened in, and is left, on trio, by the task that has entered it.
-
-Times are seconds, and no call waits longer than its ``timeout``, as with ``Client``. A call that is
-cancelled is forgotten at once and the connection goes on; whether its request was done is then unknown,
-and repeating it with the same ids is safe.
+``verbs.py`` and ``session.py`` define and document the methods, ``core`` implements the protocol logic, and
+``async_shell`` runs the background tasks. Concurrent requests share one connection and do not block each other.
 """
 
 from __future__ import annotations
@@ -42,7 +37,7 @@ V_co = TypeVar("V_co", covariant=True)
 
 
 class Runs(Generic[V_co]):
-    """What runs verbs of this kind."""
+    """A base class for objects whose methods run the requests defined by ``V_co``."""
 
     _verbs: V_co
     _chain: Chain | None
@@ -50,7 +45,7 @@ class Runs(Generic[V_co]):
 
 
 def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[V], P], Coroutine[Any, Any, T]]:
-    """The method that does a verb and returns its result, awaited."""
+    """Wrap a request generator in a coroutine method that returns its result."""
     name = of.__name__
     may_be_kept = name in SUBMITS
 
@@ -69,8 +64,30 @@ def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[
 
 
 class AsyncClient(ClientBase, Runs[Verbs]):
-    """``Client`` for trio and asyncio, with the same arguments; its methods are awaited. Use it as
-    ``async with AsyncClient(...) as client:``."""
+    """An asyncio and trio client for submitting, inspecting and managing tasks.
+
+    It has the same constructor arguments, methods and errors as ``Client``, but you await the methods. Open it with
+    ``async with`` before use. Any number of coroutines can share it, but only in the event loop that opened it. On
+    trio, the task that enters the ``async with`` block must also exit it.
+
+    Cancelling a call leaves the connection open. The request may still have been applied. It is safe to repeat a
+    submission with the same task IDs.
+
+    Example:
+        ```python
+        import asyncio
+
+        from tq import AsyncClient
+
+        async def main() -> None:
+            async with AsyncClient("127.0.0.1:7379") as client:
+                task = await client.submit("echo", b"hello")
+                info = await client.wait(task.id, timeout=60)
+                print(info.state, info.result)
+
+        asyncio.run(main())
+        ```
+    """
 
     async def _open_socket(self, address: Address) -> Way:
         return await open_socket(address, self._access)
@@ -81,7 +98,10 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         self._tasks: Any = None  # a task group of anyio, or what plays one
 
     async def close(self) -> None:
-        """End calls under way and close the connection. Sessions are not closed: their leases run out."""
+        """Close the connection. Calls in progress raise ``BrokerUnavailable``.
+
+        This does not close worker sessions. Close them first, or their tasks stay leased until the leases expire.
+        """
         self._shell.close()
         await anyio.lowlevel.checkpoint()
 
@@ -179,7 +199,16 @@ class AsyncClient(ClientBase, Runs[Verbs]):
     async def list_all(
         self, *, limit: int | None = None, oldest_first: bool = False, **filter: Unpack[Filters]
     ) -> AsyncIterator[TaskInfo]:
-        """All tasks that meet a filter, page by page as ``list``, at most ``limit``."""
+        """Iterate over all tasks that match a filter, fetching pages with ``list`` as needed.
+
+        Args:
+            limit: The maximum number of tasks. By default, there is no limit.
+            oldest_first: List the oldest tasks first. By default, the newest come first.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Yields:
+            Each matching task, without its payload.
+        """
         pages = Pages(self._verbs, limit, filter, oldest_first=oldest_first)
         while pages.goes_on:
             for task in await self._run(pages.take()):
@@ -193,12 +222,26 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         timeout: float | None = None,
         **only: Unpack[EventFilters],
     ) -> AsyncEvents:
-        """What happens from now on (or behind the event ``after``), of one task or of all. ``queue=``,
-        ``type=`` and ``kind=`` choose some of them.
+        """Subscribe to events, such as tasks starting, completing or failing.
 
-        ``async with client.events() as events`` is subscribed when the block begins and ends with it; so is
-        ``await client.events()``, until its ``close``. ``async for event in client.events()`` subscribes at its first
-        turn. timeout: seconds the iterator waits for the next event before it ends; None: without end.
+        With ``async with``, the subscription lasts for the block. With ``await``, it lasts until you call ``close``. A
+        plain ``async for`` subscribes on its first iteration.
+
+        Args:
+            id: Receive only this task's events. By default, you receive all events.
+            after: The ``position`` of an earlier event to resume after. By default, only new events are delivered.
+            timeout: Stop iterating after this many seconds without an event. By default, the iterator waits forever.
+            **only: The filters ``queue``, ``type`` and ``kind``. See ``EventFilters``.
+
+        Returns:
+            An asynchronous iterator of ``TaskEvent`` objects.
+
+        Example:
+            ```python
+            async with client.events(queue="mail", kind=["failed", "dead"]) as events:
+                async for event in events:
+                    print(event.kind, event.id)
+            ```
         """
         return AsyncEvents(self._shell, self._verbs, id, after, timeout, only)
 
@@ -212,11 +255,20 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         on_cancel: Callable[[ListOf[CancelRequest]], None] | None = None,
         timeout: float | None = None,
     ) -> Opening:
-        """Open a worker session: the tasks of ``types`` in ``queues`` are its to claim.
+        """Open a worker session, for building a custom worker. Most applications run ``tq worker`` instead.
 
-        ``async with client.register_worker(...) as session`` closes it at the end of the block, ``await`` leaves that
-        to its ``close``. name: ``host-pid-random`` unless given. on_cancel: called from the loop when tasks that this
-        session holds are to stop; it must not block. Heartbeats tell the same.
+        Args:
+            types: The task types that the session can claim.
+            queues: The queues to claim from. Defaults to the ``default`` queue.
+            name: The worker name. Defaults to ``HOST-PID-RANDOM``.
+            info: Metadata about the worker, which ``workers`` reports.
+            on_cancel: A callback that receives a list of ``CancelRequest`` objects as soon as tasks held by this
+                session are cancelled. It runs in the event loop and must not block. ``heartbeat`` reports the same
+                requests.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            An object that opens an ``AsyncSession``. Use it with ``async with``, or await it and call ``close`` later.
         """
         verbs = self._session(types, queues, name, on_cancel)
         opening = verbs.open(info or {}, timeout)
@@ -225,13 +277,31 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         return Opening(AsyncSession(verbs, self._chain, self._shell), opening, self._shell)
 
     def session(self, id: TaskId) -> AsyncSession:
-        """The worker session that ``register_worker`` has opened under this id, perhaps in another process. Say its
-        tasks with each heartbeat, and number its claims (``seq=``)."""
+        """Attach to an existing worker session, possibly from another process, without contacting the broker.
+
+        The returned object starts without the session's state. Pass the held tasks to each ``heartbeat``, and number
+        each ``claim`` with ``seq``. Its ``name`` is empty, and ``lease`` and ``heartbeat_every`` are not available.
+
+        Args:
+            id: The ``id`` of a session that ``register_worker`` opened.
+        """
         return AsyncSession(self._known_session(id), self._chain, self._shell)
 
 
 class AsyncSession(SessionBase, Runs[SessionVerbs]):
-    """A worker session; see ``tq/client/session.py``. ``task`` is what ``claim`` returned, or (id, fence)."""
+    """The asynchronous version of ``Session``. Open one with ``AsyncClient.register_worker``.
+
+    The session does not send heartbeats automatically. Call ``heartbeat`` every ``heartbeat_every`` seconds to renew
+    its leases. Claims and outcomes keep the session alive, but do not renew leases. If a method raises ``SessionLost``,
+    open a new session.
+
+    Example:
+        ```python
+        async with client.register_worker(["echo"]) as session:
+            for task in await session.claim(max_n=10, wait=5):
+                await session.complete(task, task.payload)
+        ```
+    """
 
     def __init__(self, verbs: SessionVerbs, chain: Chain | None, shell: AsyncShell) -> None:
         self._verbs = verbs
@@ -264,7 +334,7 @@ class AsyncSession(SessionBase, Runs[SessionVerbs]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """When the block is cancelled, the good-bye is sent and its answer is not waited for."""
+        """Close the session. If the block was cancelled, send the request without waiting for the response."""
         try:
             await self.close()
         except TqError:
@@ -294,7 +364,11 @@ class Opening(Awaitable[AsyncSession]):
 
 
 class AsyncEvents(EventsBase):
-    """Asynchronous iterator over events. It goes on over lost connections."""
+    """An asynchronous iterator of ``TaskEvent`` objects, returned by ``AsyncClient.events``.
+
+    The subscription resumes automatically after a lost connection. Use it in an ``async with`` block, or call
+    ``close``.
+    """
 
     def __init__(
         self,
@@ -330,10 +404,11 @@ class AsyncEvents(EventsBase):
         return self
 
     async def __anext__(self) -> TaskEvent:
-        """The next event. StopAsyncIteration after ``timeout`` seconds without one, or when closed.
+        """Return the next event. Iteration stops after ``timeout`` seconds without one, or once it is closed.
 
         Raises:
-            Backpressure: too many events were not read. BrokerUnavailable: the client was closed.
+            Backpressure: Too many unread events accumulated. Subscribe again with ``after``.
+            BrokerUnavailable: The client was closed.
         """
         if self._is_closed:
             raise StopAsyncIteration
@@ -348,7 +423,7 @@ class AsyncEvents(EventsBase):
         return self._event(row)
 
     async def _comes(self) -> bool:
-        """Whether a row comes, or the end, before ``timeout`` is over."""
+        """Wait until an item arrives or the subscription closes. Return False on timeout."""
         if self._came.is_set():
             self._came = anyio.Event()
         with anyio.move_on_after(self._timeout) as scope:
@@ -356,7 +431,7 @@ class AsyncEvents(EventsBase):
         return not scope.cancelled_caught
 
     async def close(self) -> None:
-        """End the subscription. Safe to call twice."""
+        """Close the subscription. Calling this again has no effect."""
         if not self._is_closed:
             self._is_closed = True
             self._rows.clear()

@@ -1,8 +1,8 @@
-"""What both clients are made of. They differ in how they wait, so in their shells, and in ``await``.
+"""The base classes that ``Client`` and ``AsyncClient`` share.
 
-Their verbs are methods of ``Verbs`` and ``SessionVerbs``: written, typed and explained once. Each client says
-``get = verb(Verbs.get)``, which is a method with the same name, arguments, defaults and docstring that runs the verb.
-Type checkers see that through ``ParamSpec``, ``help()`` through ``dress``.
+Client methods are defined and documented once, in ``Verbs`` and ``SessionVerbs``. Each client exposes one with
+``get = verb(Verbs.get)``, which creates a method with the same name, arguments, defaults and docstring. Type checkers
+see the signature through ``ParamSpec``, and ``help()`` sees it through ``dress``.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ NAME_CHARS_MAX = 256  # of a client; the rest is left off
 
 
 def brokers_default() -> str:
-    """Where the brokers are when nobody says it."""
+    """Return the default broker addresses: ``TQ_BROKERS`` if it is set, otherwise ``127.0.0.1:7379``."""
     return os.environ.get("TQ_BROKERS") or BROKERS_DEFAULT
 
 
 def user() -> str:
-    """Whose process this is, as far as it says so itself: ``user@host``."""
+    """Return ``user@host`` for this process. The value comes from the environment and is not authenticated."""
     name = os.environ.get("LOGNAME") or os.environ.get("USER") or "somebody"
     return f"{name}@{socket.gethostname()}"
 
 
 def dress(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
-    """Give ``method`` the name, the words and the signature of the verb it runs."""
+    """Copy the name, docstring and signature of ``verb`` to the ``method`` that runs it."""
     update_wrapper(method, verb)
     signature = inspect.signature(verb)
     result = str(signature.return_annotation).removeprefix("Verb[").removesuffix("]")
@@ -55,7 +55,7 @@ def dress(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
 
 
 class Bound:
-    """Belongs to its connection, and so to its process."""
+    """A base class for objects that cannot be pickled or copied because they hold a connection."""
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
         raise TypeError(
@@ -65,7 +65,7 @@ class Bound:
 
 
 class ClientBase(Bound):
-    """What both clients share; ``Client`` has the arguments."""
+    """The state and methods that both clients share. ``Client`` documents the constructor arguments."""
 
     def __init__(
         self,
@@ -102,15 +102,28 @@ class ClientBase(Bound):
         self._begin()
 
     def once(self, key: str) -> Self:
-        """This client for one change, as in ``client.once("purge-2026-12-22").purge_where(...)``. Who asks
-        for it again with the same key, from any process and within the brokers' memory window (a day), gets
-        the first answer, and nothing is done."""
+        """Return a view of this client that uses ``key`` as the idempotency key for one change.
+
+        If any process repeats the call with the same key within the deduplication window (one day by default), the
+        broker returns the first response and changes nothing. The view shares this client's connection.
+
+        Args:
+            key: A string that identifies the change. Use a different key for each change.
+
+        Example:
+            ```python
+            client.once("purge-2026-12-22").purge_where(state="completed", older_than=3600)
+            ```
+        """
         found = object.__new__(type(self))
         vars(found).update(vars(self), _verbs=self._verbs.once(key))
         return found
 
     def new_ids(self, count: int) -> list[str]:
-        """For tasks that are to name each other before they are submitted."""
+        """Generate ``count`` task IDs without contacting the broker.
+
+        Use them as ``TaskSpec.id`` when tasks in one batch must refer to each other, for example in ``depends_on``.
+        """
         return [to_text(id.to_bytes(limits.ID_BYTES, "big")) for id in self._verbs.ids.take(count)]
 
     def _new_core(self) -> ClientCore:
@@ -119,17 +132,17 @@ class ClientBase(Bound):
         )
 
     def _begin(self) -> None:
-        """Make the shell."""
+        """Create the shell, which performs the network I/O."""
         raise NotImplementedError
 
     @property
     def last_index(self) -> int:
-        """The highest applied index that an answer named. Reads see at least this one."""
+        """The highest log index that this client has seen in a response. Later reads are at least this recent."""
         return self._core.last_index
 
     @property
     def cluster_id(self) -> str | None:
-        """Of the cluster this client last spoke to."""
+        """The ID of the cluster that this client last connected to, or None before the first connection."""
         raw = self._core.cluster_id
         return None if raw is None else to_text(raw)
 
@@ -156,36 +169,38 @@ class ClientBase(Bound):
 
 
 class SessionBase(Bound):
-    """What a session knows without asking."""
+    """The properties that both session classes provide without contacting the broker."""
 
     _verbs: SessionVerbs
 
     @property
     def id(self) -> str:
+        """The session ID, as a UUID string."""
         return to_text(self._verbs.id)
 
     @property
     def name(self) -> str:
+        """The worker name under which the session was registered."""
         return self._verbs.name
 
     @property
     def lease(self) -> float:
-        """Seconds a lease lasts."""
+        """The lease duration in seconds. The broker can reassign a task whose lease is not renewed in time."""
         return self._verbs.told.lease_ms / 1000
 
     @property
     def heartbeat_every(self) -> float:
-        """Seconds between heartbeats, as the broker wishes."""
+        """The interval in seconds at which the broker expects you to call ``heartbeat``."""
         return self._verbs.told.heartbeat_ms / 1000
 
     @property
     def held(self) -> dict[str, int]:
-        """What it holds: id -> fence."""
+        """The tasks that this session holds, as a mapping from task ID to fencing token."""
         return {to_text(task): fence for task, fence in list(self._verbs.held)}
 
 
 class EventsBase(Bound):
-    """Between the core and who reads the events: what was not read yet, so many at most."""
+    """A subscription with a limited buffer of unread events, shared by ``Events`` and ``AsyncEvents``."""
 
     _is_closed = True  # until it is made
 
@@ -197,7 +212,7 @@ class EventsBase(Bound):
         count: Callable[[], int],
         only: EventFilters,
     ) -> None:
-        """put: keep a row, or the reason why no more will come. count: how many are kept."""
+        """Create the subscription. ``put`` buffers an event or a final error, and ``count`` returns the buffer size."""
         raw = None if id is None else to_bytes("id", id)
         if after is not None:
             ((index, ordinal),) = pairs("after", [after], "the position of an event, (index, ordinal)")
@@ -208,12 +223,16 @@ class EventsBase(Bound):
 
     @property
     def complete(self) -> bool:
-        """False once events may be missing (the broker keeps a bounded number for those who return)."""
+        """Whether no events have been missed so far.
+
+        This becomes false if events may have been lost, because the broker keeps only a limited number of them for
+        subscribers that reconnect.
+        """
         return self._subscription.complete
 
     @property
     def closed(self) -> bool:
-        """No more will come; an iteration that ended by its time-out may be begun again."""
+        """Whether the subscription is closed. If iteration only ended by timing out, you can iterate again."""
         return self._is_closed
 
     @staticmethod
@@ -226,7 +245,7 @@ class EventsBase(Bound):
 def _bounded(
     put: Callable[[list[Any] | TqError], None], count: Callable[[], int], only: Only | None
 ) -> Callable[[list[list[Any]] | TqError], None]:
-    """What the core calls. It does not know who reads: that one may be dropped."""
+    """Return the core's event callback, which must not reference the iterator so that it can be garbage-collected."""
     is_full = False
 
     def sink(rows: list[list[Any]] | TqError) -> None:

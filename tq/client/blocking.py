@@ -1,11 +1,7 @@
-"""The client for threads: each verb returns when it is answered, or raises a ``TqError``.
+"""The blocking, thread-safe client, with its worker session and event iterator.
 
-``verbs.py`` and ``session.py`` have the verbs with their words, ``core`` decides, ``shell`` has the threads. One client
-may be used by many threads: their requests share one connection and do not wait for each other. Ids of tasks are UUID
-text; text, 16 bytes and ``uuid.UUID`` are taken.
-
-Times are seconds. No call waits longer than its ``timeout`` (the client's, 30 s, unless given). When that is over,
-``BrokerUnavailable`` says whether the request may have been done; repeating it with the same ids is safe.
+``verbs.py`` and ``session.py`` define and document the methods, ``core`` implements the protocol logic, and ``shell``
+runs the threads. Requests from different threads share one connection and do not block each other.
 """
 
 from __future__ import annotations
@@ -42,7 +38,7 @@ LOOK_S: Final = 1.0  # between two looks whether the coroutine is gone for which
 
 
 class Runs(Generic[V_co]):
-    """What runs verbs of this kind."""
+    """A base class for objects whose methods run the requests defined by ``V_co``."""
 
     _verbs: V_co
     _chain: Chain | None
@@ -50,7 +46,7 @@ class Runs(Generic[V_co]):
 
 
 def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[V], P], T]:
-    """The method that does a verb and returns its result."""
+    """Wrap a request generator in a method that blocks until its result is available."""
     name = of.__name__
     may_be_kept = name in SUBMITS
 
@@ -68,23 +64,47 @@ def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[
 
 
 class Client(ClientBase, Runs[Verbs]):
-    """A connection to a cluster, made at the first call and kept.
+    """A blocking, thread-safe client for submitting, inspecting and managing tasks.
+
+    ``Client`` sends and receives payloads as bytes. Use ``App`` to submit Python functions with typed arguments, and
+    ``AsyncClient`` in coroutines. Task IDs are returned as UUID strings. Methods also accept ``uuid.UUID`` and 16
+    bytes.
+
+    The client connects on the first call and reconnects automatically. Threads share its connection without blocking
+    each other. Create a new client after a fork.
+
+    Any request can raise ``InvalidRequest`` for an invalid argument, ``Unauthenticated`` or ``PermissionDenied`` for a
+    rejected API key, ``Backpressure`` if the broker is overloaded, and ``BrokerUnavailable`` if it times out. A request
+    that timed out may still have been applied. It is safe to repeat a submission with the same task IDs.
 
     Args:
-        brokers: ``"host:port,host:port"`` or a list; ``TQ_BROKERS``, then ``127.0.0.1:7379`` unless given. ``tqs://``
-            before one of them: all of them, and those that they name, are reached over TLS.
-        api_key: who this is: a key, or the Path of the file that holds it, which is read again for each connection;
-            ``TQ_API_KEY``, then ``TQ_API_KEY_FILE`` unless given.
-        tls: as ``tqs://``. False: in plain text, whatever the environment says.
-        ca_file: certificates of who signs for the brokers, and so TLS; ``TQ_CA_FILE`` unless given, then those that
-            this machine knows.
-        insecure: a key may go to other machines in plain text.
-        timeout: seconds a call may take, unless it has a time-out of its own.
-        reach: seconds after which calls fail when no broker can be reached at all; None: at their time-out.
-        name: how this client names itself to the broker.
-        middleware: see ``tq.ClientMiddleware``; the first one is outermost.
-        pins: an initially empty dictionary. Clients that share it and have the same ``brokers`` stay with the cluster
+        brokers: The broker addresses, as ``"host:port,host:port"`` or a list. Defaults to ``TQ_BROKERS``, then
+            ``127.0.0.1:7379``. A ``tqs://`` prefix on any address enables TLS for all brokers, including those that the
+            client discovers.
+        api_key: The API key, or the ``Path`` of a file that contains it. The file is reread for each connection.
+            Defaults to the key in the address (``tqs://:KEY@host:port``), then ``TQ_API_KEY``, then
+            ``TQ_API_KEY_FILE``.
+        tls: True enables TLS, like ``tqs://``. False disables it regardless of environment variables.
+        ca_file: A file of CA certificates for verifying the brokers. Setting it enables TLS. Defaults to
+            ``TQ_CA_FILE``, then the system's trusted certificates.
+        insecure: Allow sending the API key to another machine without TLS.
+        timeout: The default request timeout in seconds. Defaults to 30.
+        reach: Fail calls after this many seconds if no broker is reachable at all. By default, calls keep trying until
+            their timeout.
+        name: The client name reported to the broker. Defaults to ``tq-python/PID``.
+        middleware: ``ClientMiddleware`` instances, outermost first.
+        pins: An initially empty dictionary. Clients that share it and have the same ``brokers`` stay with the cluster
             that the first of them reached. By default, each client stays with the cluster that it reached first.
+
+    Example:
+        ```python
+        from tq import Client
+
+        with Client("127.0.0.1:7379") as client:
+            task = client.submit("echo", b"hello")
+            info = client.wait(task.id, timeout=60)
+            print(info.state, info.result)
+        ```
     """
 
     def _begin(self) -> None:
@@ -98,7 +118,10 @@ class Client(ClientBase, Runs[Verbs]):
         self._verbs.stops_loop = runs_here
 
     def close(self) -> None:
-        """End calls under way and close the connection. Sessions are not closed: their leases run out."""
+        """Close the connection. Calls in progress raise ``BrokerUnavailable``.
+
+        This does not close worker sessions. Close them first, or their tasks stay leased until the leases expire.
+        """
         self._shell.close()
 
     def __enter__(self) -> Self:
@@ -183,7 +206,16 @@ class Client(ClientBase, Runs[Verbs]):
     def list_all(
         self, *, limit: int | None = None, oldest_first: bool = False, **filter: Unpack[Filters]
     ) -> Iterator[TaskInfo]:
-        """All tasks that meet a filter, page by page as ``list``, at most ``limit``."""
+        """Iterate over all tasks that match a filter, fetching pages with ``list`` as needed.
+
+        Args:
+            limit: The maximum number of tasks. By default, there is no limit.
+            oldest_first: List the oldest tasks first. By default, the newest come first.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Yields:
+            Each matching task, without its payload.
+        """
         pages = Pages(self._verbs, limit, filter, oldest_first=oldest_first)
         while pages.goes_on:
             yield from self._run(pages.take())
@@ -196,10 +228,25 @@ class Client(ClientBase, Runs[Verbs]):
         timeout: float | None = None,
         **only: Unpack[EventFilters],
     ) -> Events:
-        """What happens from now on (or behind the event ``after``), of one task or of all; subscribed when this
-        returns. ``queue=``, ``type=`` and ``kind=`` choose some of them.
+        """Subscribe to events, such as tasks starting, completing or failing.
 
-        timeout: seconds the iterator waits for the next event before it ends; None: without end.
+        The subscription is active when this method returns. Close it when you are done, or use it in a ``with`` block.
+
+        Args:
+            id: Receive only this task's events. By default, you receive all events.
+            after: The ``position`` of an earlier event to resume after. By default, only new events are delivered.
+            timeout: Stop iterating after this many seconds without an event. By default, the iterator waits forever.
+            **only: The filters ``queue``, ``type`` and ``kind``. See ``EventFilters``.
+
+        Returns:
+            An iterator of ``TaskEvent`` objects.
+
+        Example:
+            ```python
+            with client.events(queue="mail", kind=["failed", "dead"]) as events:
+                for event in events:
+                    print(event.kind, event.id)
+            ```
         """
         return Events(self._shell, self._verbs, id, after, timeout, only)
 
@@ -213,10 +260,20 @@ class Client(ClientBase, Runs[Verbs]):
         on_cancel: Callable[[ListOf[CancelRequest]], None] | None = None,
         timeout: float | None = None,
     ) -> Session:
-        """Open a worker session: the tasks of ``types`` in ``queues`` are its to claim.
+        """Open a worker session, for building a custom worker. Most applications run ``tq worker`` instead.
 
-        name: ``host-pid-random`` unless given. on_cancel: called on the client's own thread when tasks that this
-        session holds are to stop; it must not block. Heartbeats tell the same.
+        Args:
+            types: The task types that the session can claim.
+            queues: The queues to claim from. Defaults to the ``default`` queue.
+            name: The worker name. Defaults to ``HOST-PID-RANDOM``.
+            info: Metadata about the worker, which ``workers`` reports.
+            on_cancel: A callback that receives a list of ``CancelRequest`` objects as soon as tasks held by this
+                session are cancelled. It runs on the client's background thread and must not block. ``heartbeat``
+                reports the same requests.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The open session. Close it when you are done, or use it in a ``with`` block.
         """
         verbs = self._session(types, queues, name, on_cancel)
         opening = verbs.open(info or {}, timeout)
@@ -224,13 +281,31 @@ class Client(ClientBase, Runs[Verbs]):
         return Session(verbs, self._chain, self._shell)
 
     def session(self, id: TaskId) -> Session:
-        """The worker session that ``register_worker`` has opened under this id, perhaps in another process. Say its
-        tasks with each heartbeat, and number its claims (``seq=``)."""
+        """Attach to an existing worker session, possibly from another process, without contacting the broker.
+
+        The returned object starts without the session's state. Pass the held tasks to each ``heartbeat``, and number
+        each ``claim`` with ``seq``. Its ``name`` is empty, and ``lease`` and ``heartbeat_every`` are not available.
+
+        Args:
+            id: The ``id`` of a session that ``register_worker`` opened.
+        """
         return Session(self._known_session(id), self._chain, self._shell)
 
 
 class Session(SessionBase, Runs[SessionVerbs]):
-    """A worker session; see ``tq/client/session.py``. ``task`` is what ``claim`` returned, or (id, fence)."""
+    """A worker session, which claims tasks and reports their outcomes. Open one with ``Client.register_worker``.
+
+    The session does not send heartbeats automatically. Call ``heartbeat`` every ``heartbeat_every`` seconds to renew
+    its leases. Claims and outcomes keep the session alive, but do not renew leases. If a method raises ``SessionLost``,
+    open a new session.
+
+    Example:
+        ```python
+        with client.register_worker(["echo"]) as session:
+            for task in session.claim(max_n=10, wait=5):
+                session.complete(task, task.payload)
+        ```
+    """
 
     def __init__(self, verbs: SessionVerbs, chain: Chain | None, shell: Shell) -> None:
         self._verbs = verbs
@@ -271,7 +346,10 @@ class Session(SessionBase, Runs[SessionVerbs]):
 
 
 class Events(EventsBase):
-    """Iterator over events; a context manager. It goes on over lost connections."""
+    """An iterator of ``TaskEvent`` objects, returned by ``Client.events``.
+
+    The subscription resumes automatically after a lost connection. Use it in a ``with`` block, or call ``close``.
+    """
 
     def __init__(
         self,
@@ -301,10 +379,11 @@ class Events(EventsBase):
         return self
 
     def __next__(self) -> TaskEvent:
-        """The next event. StopIteration after ``timeout`` seconds without one, or when closed.
+        """Return the next event. Iteration stops after ``timeout`` seconds without one, or once it is closed.
 
         Raises:
-            Backpressure: too many events were not read. BrokerUnavailable: the client was closed.
+            Backpressure: Too many unread events accumulated. Subscribe again with ``after``.
+            BrokerUnavailable: The client was closed.
         """
         if self._is_closed:
             raise StopIteration
@@ -319,7 +398,7 @@ class Events(EventsBase):
         return self._event(row)
 
     def _take(self) -> list[Any] | TqError:
-        """Raises queue.Empty."""
+        """Wait for the next buffered item. Raises ``queue.Empty`` on timeout."""
         gone, left_s = CALLER.gone, self._timeout
         if gone is None:
             return self._rows.get(timeout=left_s)
@@ -336,7 +415,7 @@ class Events(EventsBase):
                         raise
 
     def close(self) -> None:
-        """End the subscription. Safe to call twice."""
+        """Close the subscription. Calling this again has no effect."""
         if not self._is_closed:
             self._shell.unsubscribe(self._subscription)
             self._is_closed = True

@@ -1,5 +1,4 @@
-"""Which tasks a list, or a retry or purge of many, means: the keyword arguments,
-and the map that goes over the wire."""
+"""Keyword filters for selecting tasks and events, and their conversion to the wire format."""
 
 from __future__ import annotations
 
@@ -16,21 +15,29 @@ from tq.world import Clock
 
 
 class Filters(TypedDict, total=False):
-    """All that is given must be met; None is not given.
+    """Keyword arguments that select tasks in ``Client.list``, ``list_all``, ``dry_run`` and the ``*_where`` methods.
 
-    state: one, or several of them. Also groups: ``queued`` (waiting, scheduled, pending),
-    ``live`` (those and running), ``ended``,
-        ``failed`` (ended, but not completed).
-    type, queue, tag: of the task.
-    id_prefix: the first digits of its id, with or without dashes.
-    worker: name, or id of the session, of the worker that runs it or ran it last. (An id is known while the session is
-        open, and of completed tasks.)
-    error: class of its last error, ``ValueError`` or ``shop.errors.OutOfStock``; the module may be left out.
-    place: where that error came from, as ``failures()`` names it: ``shop/mail.py:send``.
-    payload: a text that stands in its payload, as an argument or a part of one; A and a are the same.
-    created_since, created_until, ended_since, ended_until: epoch seconds or an aware datetime; since is included, until
-        is not. With a time of the end only ended tasks are meant.
-    older_than: seconds since the end, at least.
+    A task must match every filter. A filter set to None is ignored. Times are Unix timestamps or timezone-aware
+    datetimes. Filtering by finish time selects only finished tasks.
+
+    Attributes:
+        state: A state or a list of states. You can also use ``queued`` (waiting, scheduled or pending), ``live``
+            (queued or running), ``ended`` (any final state) and ``failed`` (any final state except completed).
+        type: The task type.
+        queue: The queue name.
+        tag: A tag that the task must have.
+        id_prefix: The first characters of the task ID, with or without dashes.
+        worker: The name or session ID of the worker that is running the task or ran it last. A session ID matches only
+            while the session is open, or for completed tasks.
+        error: The class of the task's last error, or its name, such as ``"ValueError"`` or
+            ``"shop.errors.OutOfStock"``. The module is optional.
+        place: The location of the last error as ``Client.failures`` reports it, such as ``"shop/mail.py:send"``.
+        payload: A case-insensitive string to find in the payload, such as an argument or part of one.
+        created_since: Match tasks submitted at or after this time.
+        created_until: Match tasks submitted before this time.
+        ended_since: Match tasks that finished at or after this time.
+        ended_until: Match tasks that finished before this time.
+        older_than: Match tasks that finished at least this many seconds ago.
     """
 
     state: str | Iterable[str] | None
@@ -50,9 +57,14 @@ class Filters(TypedDict, total=False):
 
 
 class EventFilters(TypedDict, total=False):
-    """Which events; None is not given, and all that is given must be met.
+    """Keyword arguments that select events in ``Client.events``.
 
-    queue, type: of the task. kind: one, or several of them: ``"dead"``, ``["failed", "dead"]``.
+    An event must match every filter. A filter set to None is ignored.
+
+    Attributes:
+        queue: The queue name.
+        type: The task type.
+        kind: An event kind or a list of kinds, such as ``"dead"`` or ``["failed", "dead"]``. See ``TaskEvent``.
     """
 
     queue: str | None
@@ -61,7 +73,7 @@ class EventFilters(TypedDict, total=False):
 
 
 def only_of(given: EventFilters) -> Only | None:
-    """None: all events. Raises InvalidRequest, naming the field."""
+    """Validate event filters and convert them. Returns None if they match all events."""
     for name in given:
         if name not in EventFilters.__annotations__:
             raise InvalidRequest.of("filter", name, f"must be one of {', '.join(EventFilters.__annotations__)}")
@@ -88,14 +100,13 @@ _MOMENTS = {
 
 
 def keywords(asked: dict[str, Any]) -> dict[str, Any]:
-    """A filter map as the keywords that ask for the same."""
+    """Convert a wire-format filter to the equivalent ``Filters`` keywords."""
     names = {field: name for name, field in _MOMENTS.items()}
     return {names.get(field, field): value / 1000 if field in names else value for field, value in asked.items()}
 
 
 def filter_of(clock: Clock, given: Filters) -> dict[str, Any]:
-    """The filter map of LIST, RETRY and PURGE. Raises InvalidRequest, naming the
-    field; values are the broker's to judge."""
+    """Convert ``Filters`` keywords to the wire format. This checks names and types, and the broker checks values."""
     for name in given:
         if name not in Filters.__annotations__:
             raise InvalidRequest.of("filter", name, f"must be one of {', '.join(Filters.__annotations__)}")

@@ -1,12 +1,7 @@
-"""What users put between their calls and the wire: headers for tracing, defaults, refusals, counts and times.
+"""Client middleware: hooks for adding tracing headers, applying defaults, rejecting tasks and recording metrics.
 
-One class for the blocking and the asynchronous client: nothing here waits. Middleware stands in a list;
-``before_submit`` goes through it from first to last, ``after_submit`` from last to first, and ``around`` puts the first
-one outermost. A client without middleware does not pay for it, one with it pays only for the methods that are
-overridden.
-
-An exception is raised where the client was called. From ``before_submit`` (and from ``around``, before its steps) it
-means that nothing was sent, of a batch too. From ``after_submit`` it comes when the task is in.
+The hooks do no I/O of their own, so one class serves both ``Client`` and ``AsyncClient``. Only overridden hooks are
+called, so unused ones add no overhead.
 """
 
 from __future__ import annotations
@@ -21,20 +16,71 @@ from tq.errors import InvalidRequest
 
 
 class ClientMiddleware:
-    """Override what you need. One object may serve several clients, and threads, at once."""
+    """A base class for hooks that run when a client submits a task or makes any other request.
+
+    Override the hooks that you need, and pass instances as ``middleware=`` to ``Client``, ``AsyncClient`` or ``App``.
+    The first one in the list is outermost: ``before_submit`` runs from first to last, and ``after_submit`` from last to
+    first. One instance can be called from several clients and threads concurrently. An exception from a hook propagates
+    to the code that called the client.
+
+    Example:
+        ```python
+        import attrs
+
+        class Tenant(ClientMiddleware):
+            def before_submit(self, spec: TaskSpec) -> TaskSpec:
+                return attrs.evolve(spec, headers={**(spec.headers or {}), "tenant": "acme"})
+
+        client = Client(middleware=[Tenant()])
+        ```
+    """
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
-        """What is submitted instead: ``attrs.evolve(spec, headers=...)``, or ``spec`` as it is. Raise to refuse it."""
+        """Inspect or modify a task before it is sent.
+
+        Raise an exception to reject the task. If the task is part of a batch, none of the batch is sent.
+
+        Args:
+            spec: The task that is about to be submitted.
+
+        Returns:
+            The task to send, either ``spec`` itself or a copy made with ``attrs.evolve``.
+        """
         return spec
 
     def after_submit(self, spec: TaskSpec, submitted: Submitted) -> None:
-        """What became of it; ``spec`` is as it was sent. Not called where no answer came: ``around`` sees that."""
+        """Observe the outcome of a submission, including a rejection.
+
+        Raising an exception here does not undo the submission. This hook is not called if the request itself raises,
+        for example on a timeout. Use ``around`` to observe those errors.
+
+        Args:
+            spec: The task as it was sent.
+            submitted: The outcome for that task.
+        """
 
     def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
-        """Round every request. ``verb``: ``"submit"``, ``"wait"``, ``"claim"`` ...
+        """Wrap each request that the client makes.
 
-        Write a generator: ``result = yield from steps`` does the request, or raises its error; return the result. A
-        caller that is cancelled ends it with ``GeneratorExit``. Events that come later are not requests.
+        Write this hook as a generator, so that it works with both clients. ``result = yield from steps`` performs the
+        request or raises its error. If you raise before that, nothing is sent. If the caller is cancelled, the
+        generator receives ``GeneratorExit``. Events delivered to a subscription do not pass through this hook.
+
+        Args:
+            verb: The name of the client method, such as ``"submit"``, ``"wait"`` or ``"claim"``.
+            steps: The generator that performs the request.
+
+        Returns:
+            A generator that returns the result of the request.
+
+        Example:
+            ```python
+            def around(self, verb, steps):
+                try:
+                    return (yield from steps)
+                finally:
+                    print(verb, "finished")
+            ```
         """
         return steps
 
@@ -43,7 +89,7 @@ class Chain:
     """The middleware of one client."""
 
     def __init__(self, middleware: Iterable[ClientMiddleware]) -> None:
-        """Raises InvalidRequest for what is no middleware."""
+        """Collect the overridden hooks. Raises ``InvalidRequest`` if an item is not a ``ClientMiddleware``."""
         given = items("middleware", middleware, "a list of ClientMiddleware")
         for one in given:
             if not isinstance(one, ClientMiddleware):

@@ -1,4 +1,4 @@
-"""To answer promises."""
+"""Client methods that complete or fail promises."""
 
 from __future__ import annotations
 
@@ -25,22 +25,45 @@ class PromiseVerbs(Asking):
         content_type: str = CONTENT_TYPE_DEFAULT,
         timeout: float | None = None,
     ) -> Verb[bool]:
-        """Answer a promise: a task with ``promise=True``, which no worker runs. False: it had this answer already.
+        """Complete a promise with a result, which resumes the tasks that are waiting for it.
+
+        A promise is a task submitted with ``promise=True``, such as an approval or callback. No worker runs it.
 
         Args:
-            promise: its id; or its ``TaskSpec`` with an id, if nobody may have asked yet. Then the answer is kept for
-                30 days.
+            promise: The promise's ID. If the promise may not exist yet, pass its ``TaskSpec`` with ``id`` set. The
+                broker then keeps the result for 30 days.
+            result: The result, at most 10 MiB.
+            content_type: The media type of the result. Defaults to ``application/octet-stream``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            True if this call completed the promise, or False if it already had the same result.
 
         Raises:
-            Conflict: it has another answer. InvalidState: it was cancelled, has expired, or is no promise. NotFound:
-                unknown.
+            Conflict: The promise already has a different result or error.
+            InvalidState: The promise was cancelled or has expired, or the task is not a promise.
+            NotFound: The promise does not exist.
         """
         return self._settle(promise, list(result_of(result, content_type)), timeout)
 
     def fail(
         self, promise: TaskId | TaskSpec, error: str | BaseException, *, timeout: float | None = None
     ) -> Verb[bool]:
-        """Say that a promise will have no answer: who waits for it gets the error. Else as ``complete``."""
+        """Fail a promise, so that the tasks and callers waiting for it receive an error.
+
+        Args:
+            promise: The promise's ID, or its ``TaskSpec`` with ``id`` set if the promise may not exist yet.
+            error: An error message or an exception.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            True if this call failed the promise, or False if it already had the same error.
+
+        Raises:
+            Conflict: The promise already has a result or a different error.
+            InvalidState: The promise was cancelled or has expired, or the task is not a promise.
+            NotFound: The promise does not exist.
+        """
         return self._settle(promise, [FAIL, error_of(*told_of(error))], timeout)
 
     def _settle(self, promise: TaskId | TaskSpec, answer: list[Any], timeout: float | None) -> Verb[bool]:

@@ -1,4 +1,4 @@
-"""What is decided for a queue: pause, resume, and its settings."""
+"""Client methods that pause, resume and configure queues."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tq.task_options import Field
 
 
 class Unset(enum.Enum):
-    """An argument that was not given. (None is a value: back to the default.)"""
+    """The marker for an omitted argument. None cannot serve, because it resets a setting to its default."""
 
     UNSET = "unset"
 
@@ -30,19 +30,34 @@ class QueueVerbs(Asking):
     def pause(
         self, queue: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
     ) -> Verb[QueueSettings]:
-        """Grant nothing from a queue until it is resumed. What runs goes on, and tasks are still taken.
+        """Pause a queue, so that none of its tasks start until you call ``resume``.
+
+        Running tasks continue, and the queue still accepts submissions. Queued tasks can still expire.
 
         Args:
-            queue: it need not have had a task.
-            reason: shown by ``explain`` and in lists, with who paused it and when.
-            by: who; user and host of this process unless given.
+            queue: The queue name. The queue does not have to exist yet.
+            reason: A note that ``explain`` and ``queues`` report, together with who paused the queue and when.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The queue's updated settings.
         """
         return self._set_queue(
             queue, {"paused": True, "reason": None if reason is None else for_people("reason", reason)}, by, timeout
         )
 
     def resume(self, queue: str, *, by: str | None = None, timeout: float | None = None) -> Verb[QueueSettings]:
-        """Grant tasks of a queue again. Workers that wait get them at once."""
+        """Resume a paused queue. Idle workers receive its tasks immediately.
+
+        Args:
+            queue: The queue name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The queue's updated settings.
+        """
         return self._set_queue(queue, {"paused": False}, by, timeout)
 
     def set_queue(
@@ -64,30 +79,46 @@ class QueueVerbs(Asking):
         by: str | None = None,
         request_timeout: float | None = None,
     ) -> Verb[QueueSettings]:
-        """Change settings of a queue. What is not named stays; None is the default again. Times are seconds.
+        """Change a queue's limits, retention periods and task defaults.
+
+        Settings that you omit keep their values. Pass None to reset a setting to its default. The task defaults
+        (``timeout``, ``expires_in``, ``result_ttl`` and ``retry``) apply to tasks that are submitted later and do not
+        set the option themselves.
 
         Args:
-            queue: it need not have had a task.
-            max_length: so many tasks may wait (waiting, scheduled, pending); a submission over it is ``QueueFull``.
-            timeout, expires_in, result_ttl, retry: for tasks submitted from now on that do not set them. ``timeout`` is
-                that of one attempt.
-            finished_keep: how long completed, cancelled and expired tasks that end from now on are kept.
-            dead_keep: the same for dead ones.
-            rate: so many of its tasks start in a time, over all workers: ``"100/s"``, ``"5/m"``, ``"1/10s"``. What 100
-                ms yield may start at once, or as many as ``"100/s burst 20"`` says.
-            concurrency: so many of its tasks run at once, over all workers. Less stops nothing that runs.
-            key_rate, key_concurrency: the same for tasks with one ``rate_key`` or ``concurrency_key``, unless a
-                submission has said it for the key.
-            wait_max: while a task is ready for longer than this, every tenth that starts is the one that is ready for
-                longest, whatever its priority.
-            by: who asks; user and host of this process unless given.
-            request_timeout: seconds this call may take.
+            queue: The queue name. The queue does not have to exist yet.
+            max_length: The maximum number of queued (waiting, scheduled or pending) tasks. Further submissions raise
+                ``QueueFull``.
+            timeout: The default time limit for each attempt, in seconds. This is not the request timeout.
+            expires_in: The default number of seconds within which a task must start.
+            result_ttl: The default number of seconds to keep a result.
+            retry: The default retry policy.
+            finished_keep: Seconds to retain completed, cancelled and expired tasks that finish from now on.
+            dead_keep: Seconds to retain tasks that become dead from now on.
+            rate: The maximum rate of task starts across all workers, such as ``"100/s"``, ``"5/m"`` or ``"1/10s"``. The
+                allowance for 100 ms (at least one task) can start in a burst. To set the burst size, write
+                ``"100/s burst 20"``.
+            concurrency: The maximum number of running tasks across all workers. Lowering it does not stop running
+                tasks.
+            key_rate: The rate limit for each ``rate_key``, unless a submission has set one for that key.
+            key_concurrency: The concurrency limit for each ``concurrency_key``, unless a submission has set one for
+                that key.
+            wait_max: A threshold in seconds that prevents starvation. While any task has been ready for longer than
+                this, every tenth start goes to the longest-waiting task, regardless of priority.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            All settings as they are then.
+            The queue's updated settings.
 
         Raises:
-            InvalidRequest: a value is out of bounds. Unsupported: the broker does not know a setting.
+            InvalidRequest: A value is out of range.
+            Unsupported: The broker does not support one of the settings.
+
+        Example:
+            ```python
+            client.set_queue("mail", rate="100/s", concurrency=20, max_length=100_000)
+            ```
         """
         given: dict[str, Any] = {
             "max_length": max_length, "timeout": timeout, "expires_in": expires_in, "result_ttl": result_ttl,

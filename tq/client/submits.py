@@ -1,4 +1,4 @@
-"""Submitting: one task, or many in requests that the broker takes."""
+"""Client methods that submit tasks, individually or in batches that fit the broker's limits."""
 
 from __future__ import annotations
 
@@ -37,23 +37,46 @@ class Submits(Asking):
     def submit(
         self, type: str, payload: bytes = b"", *, request_timeout: float | None = None, **fields: Unpack[TaskFields]
     ) -> Verb[Submitted]:
-        """Submit one task.
+        """Submit one task and return once the cluster has stored it durably.
+
+        This does not wait for the task to run. Pass the returned ``id`` to ``wait`` to get the result.
 
         Args:
-            fields: those of ``TaskSpec``: queue, priority, delay, timeout (of one attempt) ...
-            request_timeout: seconds this call may take.
+            type: The task type, which selects the handler that runs the task.
+            payload: The bytes passed to the handler, at most 10 MiB.
+            request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``. The ``timeout`` option is
+                different: it limits each attempt of the task.
+            **fields: Any other ``TaskSpec`` field, such as ``queue``, ``priority``, ``delay``, ``retry``, ``timeout``
+                or ``idempotency_key``.
 
         Returns:
-            outcome ``created``; or ``duplicate``, with the id and state of the task that is there.
+            A ``Submitted`` record with the outcome ``created``, or ``duplicate`` with the existing task's ID and state.
 
         Raises:
-            InvalidRequest, PayloadTooLarge, Conflict, QueueFull, Unsupported: about the task.
-            Backpressure, BrokerUnavailable: about the broker.
+            InvalidRequest: An option has an invalid value.
+            PayloadTooLarge: The payload or the headers exceed their size limit.
+            Conflict: The ID or idempotency key belongs to a task with different content.
+            QueueFull: The queue has reached its ``max_length``.
+            Unsupported: The cluster does not support one of the options.
+            Backpressure: The broker is overloaded and did not accept the task.
+            BrokerUnavailable: The request timed out, and the task may or may not have been stored. Set ``id`` or
+                ``idempotency_key`` to make the call safe to repeat.
+
+        Example:
+            ```python
+            task = client.submit("send_mail", b"ana@example.org", queue="mail", idempotency_key="welcome-42")
+            print(task.id, task.outcome)
+            ```
         """
         return self.submit_spec(TaskSpec(type, payload, **fields), timeout=request_timeout)
 
     def submit_spec(self, spec: TaskSpec, *, timeout: float | None = None) -> Verb[Submitted]:
-        """Like ``submit``, of a task made before."""
+        """Submit one task described by a ``TaskSpec``. The result and exceptions are the same as for ``submit``.
+
+        Args:
+            spec: The task to submit.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         check_spec("spec", spec)
         chain = self._chain
         if chain is not None:
@@ -74,15 +97,34 @@ class Submits(Asking):
     def submit_many(
         self, specs: Iterable[TaskSpec], *, atomic: bool = False, timeout: float | None = None
     ) -> Verb[list[Submitted]]:
-        """Submit many tasks; a result for each, in order. What is wrong with one is in its result, not raised.
+        """Submit a batch of tasks.
 
-        Up to 1,000 tasks are one request; more are several, and then a failed request is told by its items
-        too: outcome ``not_done``, or ``unknown`` when no answer came (submit those again with their ids).
-        atomic: all or none, at most 1,000.
+        Unless ``atomic`` is set, a rejected task does not raise an exception, so check the ``error`` of each result.
+
+        Up to 1,000 tasks (12 MiB) are sent in one request, and larger batches are split. If a request of a split batch
+        fails, its tasks get the outcome ``not_done`` (rejected) or ``unknown`` (no response). Submit ``unknown`` tasks
+        again with the IDs in their results.
+
+        Args:
+            specs: The tasks to submit.
+            atomic: Submit either all of the tasks or none. The batch must fit in one request.
+            timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Submitted`` record per task, in order.
 
         Raises:
-            BatchRefused: an atomic batch has a task that is refused; ``items`` tells which.
-            Backpressure, BrokerUnavailable: the one request was refused, or not answered.
+            BatchRefused: A task in an atomic batch was rejected. The error's ``items`` has each task's outcome.
+            InvalidRequest: An atomic batch has more than 1,000 tasks.
+            PayloadTooLarge: An atomic batch is larger than 12 MiB.
+            Backpressure: The batch was sent as one request, and the broker is overloaded.
+            BrokerUnavailable: The batch was sent as one request, and it timed out.
+
+        Example:
+            ```python
+            results = client.submit_many([TaskSpec("echo", b"one"), TaskSpec("echo", b"two")])
+            errors = [result.error for result in results if result.error is not None]
+            ```
         """
         tasks = items("specs", specs, "a list of TaskSpec")
         for task in tasks:
@@ -107,7 +149,7 @@ class Submits(Asking):
         return done
 
     def _encode_all(self, tasks: list[TaskSpec]) -> tuple[list[bytes], list[bytes], dict[int, Submitted]]:
-        """Ids and bytes of all; by position, those that have no bytes (theirs are empty)."""
+        """Return the IDs, the encoded tasks and the rejections by position. Rejected tasks are encoded as ``b""``."""
         made = self.ids.take(len(tasks))
         ids: list[bytes] = []
         raws: list[bytes] = []
@@ -146,7 +188,7 @@ class Submits(Asking):
     def _submit_batches(
         self, ids: list[bytes], raws: list[bytes], refused: dict[int, Submitted], timeout: float | None
     ) -> Verb[list[Submitted]]:
-        """Send in requests that the broker takes, some of them ahead of their answers."""
+        """Send the tasks in several pipelined requests that each fit the broker's limits."""
         results: dict[int, Submitted] = dict(refused)
         begun: deque[tuple[Call, list[int]]] = deque()
         for positions in _batches(raws):
@@ -191,8 +233,10 @@ def raise_refused(items: list[Submitted]) -> None:
 
 
 def to_blame(items: Sequence[Submitted]) -> int:
-    """Of a batch that was refused the item that is the reason. Others were left undone because of it; older brokers
-    refuse what depends on it, too."""
+    """Return the position of the item that caused a batch to be rejected.
+
+    The other items are ``not_done``, except that older brokers also reject the items that depend on the cause.
+    """
     refused = [place for place, item in enumerate(items) if item.error is not None]
     own = [place for place in refused if items[place].outcome != "not_done"]
     first = [place for place in own if not str(items[place].error).endswith("was refused")]
@@ -213,7 +257,7 @@ def not_done(id: bytes) -> Submitted:
 
 
 def _batches(raws: list[bytes]) -> Generator[list[int], None, None]:
-    """Positions cut into requests that the broker takes, by number and by bytes; empty ones are left out."""
+    """Split the positions into batches that fit the count and size limits, skipping empty items."""
     batch: list[int] = []
     size = 0
     for position, raw in enumerate(raws):
