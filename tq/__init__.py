@@ -1,7 +1,9 @@
-"""tq, a distributed task queue whose broker is its own replicated database.
+"""A distributed task queue with durable execution and a built-in, highly available broker.
 
-The names below are loaded when they are first used, so that a broker does not load the client, and
-``tq --help`` is quick.
+Start with ``App`` to declare and submit tasks, and with ``step`` to make them durable. ``Client`` is the lower-level
+interface to the cluster.
+
+Public names are imported on first use, so that a broker does not load the client and ``tq --help`` starts quickly.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""What a handler raises to say what shall become of its attempt, other than by failing; and what stops a handler.
+"""Exceptions that a task raises to control its retries, and ``Stopped``, which interrupts a running task.
 
-Any other exception is a failure: the attempt counts, and the task runs again after its backoff while it has
-attempts left.
+Any other exception fails the attempt. The task is then retried after its backoff, if it has attempts left.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from typing import Any
 
 
 class Verdict(Exception):
-    """Base of what handlers raise on purpose. Raise one of its subclasses."""
+    """The base class of ``RetryAfter``, ``Snooze`` and ``Fatal``. Raise one of those instead of this class."""
 
     def __reduce__(self) -> Any:
         """With what it holds: exceptions are made again from their message, and these are not made of one."""
@@ -19,7 +18,23 @@ class Verdict(Exception):
 
 
 class RetryAfter(Verdict):
-    """The attempt failed and counts; the next one begins after ``seconds``, whatever the task's backoff says."""
+    """An exception that fails the current attempt and sets the delay before the next one.
+
+    The attempt counts toward ``max_attempts``. To postpone a task without using up an attempt, raise ``Snooze``.
+
+    Args:
+        seconds: The delay before the next attempt, which replaces the task's normal backoff.
+        message: The error message to record for this attempt.
+
+    Raises:
+        ValueError: ``seconds`` is negative or not a finite number.
+
+    Example:
+        ```python
+        if response.status_code == 429:
+            raise RetryAfter(30, "rate limited")
+        ```
+    """
 
     def __init__(self, seconds: float, message: str = "") -> None:
         self.seconds = _seconds("RetryAfter", seconds)
@@ -27,7 +42,22 @@ class RetryAfter(Verdict):
 
 
 class Snooze(Verdict):
-    """Not now: the task runs again after ``seconds``, and this attempt is not counted."""
+    """An exception that postpones the current task without using up an attempt.
+
+    A task can be snoozed 1,000 times. A further snooze counts as a failure.
+
+    Args:
+        seconds: The delay before the task runs again.
+
+    Raises:
+        ValueError: ``seconds`` is negative or not a finite number.
+
+    Example:
+        ```python
+        if not export_is_ready():
+            raise Snooze(60)
+        ```
+    """
 
     def __init__(self, seconds: float) -> None:
         self.seconds = _seconds("Snooze", seconds)
@@ -35,20 +65,33 @@ class Snooze(Verdict):
 
 
 class Fatal(Verdict):
-    """The attempt failed and no other can succeed: the task goes to the dead letters at once."""
+    """An exception that fails the current task permanently and moves it to the dead-letter queue, without retries.
+
+    Args:
+        message: The error message to record for the task.
+
+    Example:
+        ```python
+        if "@" not in address:
+            raise Fatal(f"invalid email address: {address}")
+        ```
+    """
 
     may_fit_elsewhere = False
-    """Another worker may have the version of the code that the task is for."""
+    """Whether a worker with another version of the code might be able to run the task. Set by tq."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
 
 
 class Stopped(BaseException):
-    """Raised inside a handler that runs in a thread or a process when its task was cancelled, timed out, or is lost.
+    """The exception that tq raises inside a running task to interrupt it.
 
-    It is no ``Exception``, so that ``except Exception`` in a handler lets it pass. A handler may catch it to clean
-    up, and should raise it again.
+    A ``def`` task receives it when the task is cancelled, times out or loses its lease. A durable task also receives it
+    from a wait when the task is suspended.
+
+    It derives from ``BaseException``, so ``except Exception`` does not catch it. If you catch it to clean up, raise it
+    again.
     """
 
 

@@ -1,1 +1,1 @@
-"""The front door for Python: an App, its tasks, and the handles of what was submitted."""
+"""The high-level Python API: apps, tasks, workflows, durable execution and result handles."""

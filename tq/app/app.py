@@ -1,15 +1,4 @@
-"""The front door: an App has a cluster's addresses, the tasks of a program, and how their arguments travel.
-
-    app = App(brokers="127.0.0.1:7379")
-
-    @app.task(queue="mail", retry=Retry(max_attempts=8))
-    def send_mail(to: str, body: str = "") -> int: ...
-
-    send_mail.submit("a@example.org").result(timeout=60)
-
-and ``tq worker MODULE`` runs what is submitted, where MODULE has the app. Making an App opens nothing: the client
-connects at its first use, and is shared by all threads. After a ``fork`` the child has one of its own.
-"""
+"""The ``App`` class, which registers a program's tasks and owns its connection to the cluster."""
 
 from __future__ import annotations
 
@@ -57,7 +46,7 @@ RUNTIMES: Final[dict[str, Executor]] = {"trio": "async", "asyncio": "asyncio"}
 
 
 class Declare(Protocol):
-    """``@app.task(...)``: makes a task of a function."""
+    """The decorator that ``app.task(...)`` returns when it is called with options."""
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, Workflow[R]]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
@@ -73,19 +62,47 @@ class Declare(Protocol):
 
 
 class App(Shared):
-    """The tasks of a program.
+    """A registry of tasks, together with the settings for connecting to a cluster.
+
+    Declare tasks with ``@app.task``, and run them with ``tq worker MODULE``, where ``MODULE`` defines ``app``.
+
+    Creating an app does not open a connection. The app connects on first use, and all threads share that connection. A
+    forked child process opens its own. Use ``with app:`` to close the connection at the end of a block, or
+    ``async with app:`` to open an ``AsyncClient`` for the current event loop.
 
     Args:
-        brokers: ``"host:port,host:port"`` or a list; ``TQ_BROKERS``, then ``127.0.0.1:7379`` unless given.
-        codec: of all tasks that have none of their own; JSON unless given.
-        middleware: of the client (``ClientMiddleware``), the outermost first.
-        worker_middleware, resources: for the workers that run this app; see the worker's page.
-        timeout: seconds a request may take.
-        reach: seconds after which requests fail when no broker can be reached at all; None: at their time-out.
-        api_key, tls, ca_file, insecure: how the brokers are reached; see ``Client``.
+        brokers: The broker addresses, as ``"host:port,host:port"`` or a list. Defaults to the environment variable
+            ``TQ_BROKERS``, then to ``127.0.0.1:7379``. The prefix ``tqs://`` enables TLS.
+        api_key: An API key, or the ``Path`` of a file that contains one. Defaults to ``TQ_API_KEY``, then to
+            ``TQ_API_KEY_FILE``.
+        tls: True requires TLS and False disables it. By default, a ``tqs://`` address or a CA file enables it.
+        ca_file: A file of CA certificates for verifying the brokers. Defaults to ``TQ_CA_FILE``, then to the system's
+            certificates.
+        insecure: Whether the API key may be sent to another host without TLS.
+        codec: The serializer for arguments and results, unless a task sets its own. Defaults to ``JsonCodec()``.
+        middleware: ``ClientMiddleware`` instances that wrap the app's requests, outermost first.
+        worker_middleware: ``Middleware`` instances that wrap each attempt in a worker, outermost first.
+        resources: Factory functions for dependency injection, by resource name. See ``App.resource``.
+        timeout: The maximum duration of a request to the broker, in seconds. Defaults to 30.
+        reach: The number of seconds after which a request fails if no broker is reachable. By default, the request
+            keeps trying until its timeout.
 
     Raises:
-        InvalidRequest: ``brokers`` are no texts.
+        InvalidRequest: ``brokers`` is neither a string nor a list of strings.
+
+    Example:
+        ```python
+        from tq import App
+
+        app = App("127.0.0.1:7379")
+
+        @app.task
+        def add(a: int, b: int) -> int:
+            return a + b
+
+        if __name__ == "__main__":
+            print(add.submit(2, 3).result(timeout=60))
+        ```
     """
 
     def __init__(
@@ -113,9 +130,9 @@ class App(Shared):
                 "brokers", brokers, 'must be "host:port,host:port" or a list of "host:port"'
             ) from None
         self.access: dict[str, Any] = {"api_key": api_key, "tls": tls, "ca_file": ca_file, "insecure": insecure}
-        """A worker adds what it was told itself."""
+        """The authentication and TLS arguments for the app's clients. A worker adds its own settings."""
         self.pins: Pins = {}
-        """Keeps all clients of this app, and its worker, with one cluster."""
+        """Shared state that keeps the app's clients and its worker connected to the same cluster."""
         self._client_options: dict[str, Any] = {"timeout": timeout, "reach": reach, "pins": self.pins}
         if middleware:
             self._client_options["middleware"] = tuple(middleware)
@@ -143,8 +160,11 @@ class App(Shared):
 
     @property
     def brokers(self) -> str | None:
-        """Addresses, ``"host:port,host:port"``; None: ``TQ_BROKERS``, or the default. A worker sets it to its own, for
-        what the handlers submit; the next client goes there."""
+        """The broker addresses as ``"host:port,host:port"``, or None to use ``TQ_BROKERS`` or the default address.
+
+        Assigning to this property affects only clients that the app creates afterwards. A worker assigns its own
+        addresses, so that running tasks submit to the same cluster.
+        """
         return self._brokers
 
     @brokers.setter
@@ -169,11 +189,60 @@ class App(Shared):
     def task(self, /, **options: Unpack[TaskOptions]) -> Declare: ...
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
-        """Make a task of a function: ``@app.task`` or ``@app.task(queue="mail", ...)``; see ``TaskOptions``.
+        """Register a function as a task, with ``@app.task`` or ``@app.task(queue="mail", ...)``.
+
+        A task runs at least once, so make it idempotent. Its type hints determine how arguments and results are
+        validated and serialized. All durations are in seconds, and time limits are off unless you or the queue settings
+        set them. ``Task.options`` overrides options for a single submission.
+
+        ``unique``, ``tags`` and the options that end in ``_key`` also accept a function that computes the value from
+        the task's arguments, such as ``order_key=lambda account: account``.
+
+        Args:
+            function: A ``def`` or ``async def`` function. Generator functions and class methods are rejected.
+            name: The task type, by which workers find the function. Defaults to ``module.function``.
+            queue: The queue to submit to. Defaults to ``"default"``.
+            priority: An integer from 0 to 255. Higher priorities start first. Defaults to 150.
+            retry: A ``Retry`` policy. The built-in default is 5 attempts with exponential backoff.
+            retry_on: The exception classes, or predicates on an exception, to retry. Any other exception fails the task
+                permanently. By default, all errors are retried.
+            give_up_on: Exception classes or predicates that fail the task permanently, even if they match ``retry_on``.
+            timeout: The time limit for one attempt.
+            deadline: The time limit for the whole task, counted from its submission and including all attempts.
+            delay: How long to wait after the submission before the task may start.
+            expires_in: How long the task may wait to start before it becomes ``expired``.
+            result_ttl: How long the result is kept. The built-in default is one day.
+            undo_after: How long a durable task that has used up its attempts can still be retried before its
+                compensations run. Defaults to one day.
+            unique: A deduplication key, a ``Unique`` or a ``Debounce``. At most one unfinished task has a given key.
+            order_key: Tasks with the same key and queue run one at a time, in submission order.
+            concurrency_key: Tasks with the same key share a concurrency limit across all workers.
+            concurrency: The limit for ``concurrency_key``. A key whose limit was never set allows 1 task.
+            rate_key: Tasks with the same key share a rate limit across all workers.
+            rate: The limit for ``rate_key``, such as ``"100/s"`` or ``"5/m"``.
+            fair_key: Tasks of equal priority start round-robin across these keys, such as one key per tenant.
+            tags: Strings by which you can search for the task.
+            headers: String metadata that the task reads from ``current().headers``.
+            executor: Where a ``def`` function runs: ``"thread"`` (the default) or ``"process"``.
+            runtime: The event loop of an ``async def`` function: ``"trio"`` (the default) or ``"asyncio"``.
+            codec: The serializer for arguments and results. Defaults to the app's codec.
+
+        Returns:
+            A ``Task``, or an ``AsyncTask`` for an ``async def`` function. Without ``function``, a decorator that
+            returns one.
 
         Raises:
-            ConfigError: the name is taken, or the function cannot be a task.
-            TypeError: there is no such option. InvalidRequest: one has a value that it cannot have.
+            ConfigError: The name is already in use, the function cannot be a task, or its types cannot be serialized.
+            InvalidRequest: An option has an invalid value.
+            TypeError: An option name is unknown.
+
+        Example:
+            ```python
+            @app.task(queue="mail", timeout=30, retry=Retry(max_attempts=8))
+            def send_mail(to: str, body: str = "") -> None: ...
+
+            send_mail.submit("ana@example.org", body="Hello")
+            ```
         """
         check_names("@app.task()", options, DECLARED)
         if function is not None:
@@ -208,11 +277,31 @@ class App(Shared):
         return task
 
     def promise(self, name: str, type: type[R], /, **options: Unpack[PromiseOptions]) -> Promise[R]:
-        """Something that a person, an event or another program will say: ``allowed = app.promise("allowed", bool)``.
+        """Declare a promise: a value that a person or another program supplies later, such as an approval.
+
+        Args:
+            name: The promise's name. It must differ from the app's other promises and tasks.
+            type: The type of the value.
+            **options: ``queue``, ``expires_in``, ``result_ttl``, ``tags`` and ``headers``. See ``PromiseOptions``.
+
+        Returns:
+            A ``Promise``. Await ``promise.task(...)`` in a task to wait for the value.
 
         Raises:
-            ConfigError: the name is taken, or values of this type cannot be carried.
-            TypeError: there is no such option.
+            ConfigError: The name is already in use, or the type cannot be serialized.
+            InvalidRequest: An option has an invalid value.
+            TypeError: An option name is unknown.
+
+        Example:
+            ```python
+            approval = app.promise("approval", bool)
+
+            @app.task
+            async def review(order: str) -> bool:
+                return await approval.task("Refund this order?", key=order)
+
+            approval.complete("order-17", True)  # for example, in a web request handler
+            ```
         """
         if name in self._promises or name in self._tasks:
             raise ConfigError(f"{name!r} is taken: give the promise another name")
@@ -220,59 +309,118 @@ class App(Shared):
         return promise
 
     def cron(self, expression: str, /, **options: Unpack[CronOptions]) -> Callable[[AnyTask], AnyTask]:
-        """Run a task by time: ``@app.cron("0 3 * * *", tz="Europe/Berlin")`` over
-        ``@app.task``. In force when a worker runs the app.
+        """Return a decorator that runs a task periodically. Place it above ``@app.task``.
+
+        The schedule takes effect when a worker that runs this app connects to the cluster.
+
+        Args:
+            expression: A cron expression with five fields (``"0 3 * * *"``) or with seconds first (``"0 0 3 * * *"``),
+                an interval (``"@every 90s"``), or an alias such as ``"@hourly"``.
+            **options: ``name``, ``args``, ``kwargs``, ``tz`` (UTC by default), ``start``, ``end``, ``misfire``,
+                ``grace``, ``overlap`` and ``jitter``. See ``CronOptions``.
 
         Raises:
-            ConfigError: it makes no sense, or the name is taken. TypeError: there is no such option.
+            ConfigError: The expression, an option or the task's arguments are invalid, another schedule has the same
+                name, or the decorated function is not a task.
+            TypeError: An option name is unknown.
+
+        Example:
+            ```python
+            @app.cron("0 3 * * *", tz="Europe/Berlin")
+            @app.task
+            def nightly_report() -> None: ...
+            ```
         """
         return self._crons.declaring(expression, options)
 
     @property
     def crons(self) -> list[CronSpec]:
-        """Those in its code. Raises ConfigError."""
+        """The schedules declared with ``@app.cron``.
+
+        Raises:
+            ConfigError: A schedule's arguments cannot be serialized.
+        """
         return self._crons.specs()
 
     def cron_plans(self) -> list[tuple[str, dict[str, Any]]]:
-        """The same, for ``tq worker``."""
+        """Return each schedule's name and definition in the form that a worker sends to the broker."""
         return self._crons.plans()
 
     def resource(self, name: str) -> Callable[[F], F]:
-        """As a decorator of what makes a resource, for the parameters of tasks whose default is ``tq.resource(name)``.
+        """Return a decorator that registers a factory for a resource, such as a connection pool.
+
+        A worker calls the factory at startup, and passes the value to each task parameter whose default is
+        ``tq.resource(name)``. The factory is a ``def`` or ``async def`` function. It either returns the value, or
+        yields it once and cleans up after the ``yield`` when the worker stops.
+
+        Args:
+            name: The name by which tasks request the resource.
 
         Raises:
-            ConfigError: the name is taken.
+            ConfigError: Another resource has this name.
+
+        Example:
+            ```python
+            @app.resource("http")
+            def make_http() -> Iterator[httpx.Client]:
+                with httpx.Client() as client:
+                    yield client
+
+            @app.task
+            def fetch(url: str, http: httpx.Client = resource("http")) -> str:
+                return http.get(url).text
+            ```
         """
         return adding(self.resources, name)
 
     @property
     def tasks(self) -> Mapping[str, Task[..., Any] | AsyncTask[..., Any]]:
-        """By name."""
+        """A read-only mapping of the registered tasks, by name."""
         return MappingProxyType(self._tasks)
 
     @property
     def queues(self) -> list[str]:
-        """Those that its tasks name."""
+        """The sorted names of the queues that the app's tasks declare."""
         return sorted({task.queue for task in self._tasks.values()})
 
     @property
     def handlers(self) -> Handlers:
-        """For ``tq worker``. Raises ConfigError if a task declares types that cannot be carried."""
+        """The handler registry that ``tq worker`` loads to run the app's tasks.
+
+        Raises:
+            ConfigError: A task has a parameter or result type that cannot be serialized.
+        """
         for task in self._tasks.values():
             task.definition.check()
         return self._handlers
 
     def handle(self, id: TaskId) -> TaskHandle[Any]:
-        """Of a task that was submitted before, by whomever. Its result is decoded as
-        its task declares, if this app has it."""
+        """Return a handle for an existing task without contacting the broker.
+
+        Any client may have submitted the task. If this app declares the task's type, the handle deserializes the result
+        to the declared return type.
+
+        Args:
+            id: The task's ID.
+
+        Raises:
+            InvalidRequest: ``id`` is not a UUID.
+        """
         return TaskHandle(self, Submitted(to_bytes("id", id), "", None), self.decode)
 
     def group(self, id: TaskId) -> GroupHandle[Any]:
-        """The same of a group."""
+        """Return a handle for an existing group without contacting the broker.
+
+        Args:
+            id: The group's ID, as in ``GroupHandle.id``.
+
+        Raises:
+            InvalidRequest: ``id`` is not a UUID.
+        """
         return GroupHandle(self, Submitted(to_bytes("id", id), "", None), self.decode, [], [])
 
     def decode(self, info: TaskInfo) -> Any:
-        """The result of a task, as the function of its type declares it if this app has one."""
+        """Deserialize a task's result, using the declared return type if this app has the task."""
         task, promise = self._tasks.get(info.type), self._promises.get(info.type)
         if promise is not None:
             return promise.question(None).decode(info)
@@ -285,7 +433,10 @@ class App(Shared):
 
     @property
     def client(self) -> Client:
-        """The client of this process, made when it is first asked for; also for what has no task here."""
+        """The app's ``Client``, created on first use in each process.
+
+        Use it to list tasks, manage queues, or submit task types that this app does not declare.
+        """
         if self._stand_ins:
             stand_in: Client = self._stand_ins[-1]
             return stand_in
@@ -299,8 +450,7 @@ class App(Shared):
             return self._client
 
     def begin_anew(self) -> None:
-        """In the child of a fork: a thread that is not here may have held the lock,
-        and loops and clients are the parent's."""
+        """Reset the app in a forked child, which must not use the parent's lock, event loops or clients."""
         self._lock = threading.Lock()
         self._async_clients = AsyncClients()
 
@@ -309,8 +459,12 @@ class App(Shared):
 
     @contextmanager
     def use(self, client: Any) -> Iterator[Any]:
-        """For tests: within the block all requests of this app go to ``client``, which has the methods of a Client.
-        Coroutines use its ``async_client``, if it has one."""
+        """Send the app's requests to another client for the duration of a ``with`` block. Intended for tests.
+
+        Args:
+            client: An object with the methods of ``Client``. Coroutines use its ``async_client`` attribute, if it has
+                one. The ``with`` statement binds this same object.
+        """
         self._stand_ins.append(client)
         try:
             yield client
@@ -322,8 +476,7 @@ class App(Shared):
         return bool(self._stand_ins)
 
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """A verb of the client, awaited: by the ``AsyncClient`` of this event loop
-        if there is one, else in a thread."""
+        """Await a client method, using this event loop's ``AsyncClient`` if there is one and a thread otherwise."""
         client = self._async_client_here()
         if client is None:
             if verb in SUBMITS and outbox_here() is not None:
@@ -333,7 +486,11 @@ class App(Shared):
 
     @property
     def async_client(self) -> AsyncClient:
-        """The client of this event loop. Raises InvalidState outside of ``async with app:``."""
+        """The app's ``AsyncClient`` for the current event loop.
+
+        Raises:
+            InvalidState: The app was not opened with ``async with app:`` in this event loop.
+        """
         client = self._async_client_here()
         if client is None:
             raise InvalidState("the app is not open in this event loop: use it inside `async with app:`")
@@ -346,7 +503,7 @@ class App(Shared):
         return self._async_clients.here()
 
     def close(self) -> None:
-        """Close the connection. Safe to call twice; an app that is used again connects again."""
+        """Close the connection of ``app.client``. Closing twice is safe, and the app reconnects if you use it again."""
         with self._lock:
             client, self._client = self._client, None
         self._end(client)
@@ -356,8 +513,7 @@ class App(Shared):
             client.close()
 
     async def __aenter__(self) -> Self:
-        """Open an ``AsyncClient`` for the coroutines of this event loop; it is
-        closed by the task that leaves the block."""
+        """Open an ``AsyncClient`` for the current event loop. Leaving the block closes it."""
         from tq.client.asynchronous import AsyncClient
 
         await self._async_clients.enter(AsyncClient(self._brokers, **self.access, **self._client_options))

@@ -1,9 +1,10 @@
-"""``as_completed``: handles in the order in which their tasks end.
+"""``as_completed``, which yields handles in the order in which their tasks finish.
 
-One subscription to events serves them all: each task is looked at once, and then nothing is asked until one ends.
+A single event subscription serves all handles. Each task's state is read once, and no further request is sent until a
+task finishes.
 
-A function that remembers notes which one came next, so that a later run gets them in the same order; and it is put
-aside while none comes.
+A durable task records the order in its step history, so that a replay yields the same order. It is suspended while it
+waits.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ LOOKS: Final = 50  # at the clock, where nothing happens until a time-out is ove
 
 
 class Completed(Generic[T]):
-    """Made by ``as_completed``; for ``for`` and for ``async for``."""
+    """The iterator that ``as_completed`` returns. It supports both ``for`` and ``async for``."""
 
     def __init__(self, handles: Iterable[TaskHandle[T]], timeout: float | None) -> None:
         found = list(dict.fromkeys(handles))
@@ -198,16 +199,26 @@ class Completed(Generic[T]):
 
 
 def as_completed(handles: Iterable[TaskHandle[T]], *, timeout: float | None = None) -> Completed[T]:
-    """The handles in the order in which their tasks end, each once: ``for handle in as_completed(handles)``.
-    Those that have ended already come first.
+    """Iterate over task handles in the order in which their tasks finish, successfully or not.
 
-    In a coroutine: ``async for handle in as_completed(handles)``.
+    Each handle is yielded once. Tasks that have already finished come first.
 
     Args:
-        timeout: seconds for all of them together.
+        handles: The handles to wait for. They must all belong to the same app.
+        timeout: The maximum time to wait for all of the tasks, in seconds. By default, there is no limit.
+
+    Returns:
+        An iterator for ``for`` or, in a coroutine, ``async for``.
 
     Raises:
-        WaitTimeout: from the iteration; those that are left go on.
-        InvalidRequest: the handles are of several apps.
+        WaitTimeout: The timeout elapsed during the iteration. The remaining tasks are not cancelled.
+        InvalidRequest: An item is not a handle, or the handles belong to different apps.
+
+    Example:
+        ```python
+        handles = [add.submit(n, n) for n in range(10)]
+        for handle in as_completed(handles, timeout=60):
+            print(handle.result())
+        ```
     """
     return Completed(handles, timeout)

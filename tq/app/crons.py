@@ -1,4 +1,4 @@
-"""The schedules in the code of an app: ``@app.cron("0 3 * * *")`` over ``@app.task``. Its workers declare them."""
+"""Periodic tasks declared with ``@app.cron``. The app's workers register these schedules with the cluster."""
 
 from __future__ import annotations
 
@@ -20,11 +20,21 @@ T = TypeVar("T", bound=BoundTask[..., Any])
 
 
 class CronOptions(TypedDict, total=False):
-    """Of ``@app.cron``; those that are not here are as of ``CronSpec``. Times are seconds.
+    """The options of ``@app.cron``.
 
     Attributes:
-        name: of the schedule; that of the task unless given.
-        args, kwargs: of each call; a function that needs none is called without.
+        name: The schedule's name. Defaults to the task's name.
+        args: The positional arguments for each run. Defaults to none.
+        kwargs: The keyword arguments for each run. Defaults to none.
+        tz: The time zone of the cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
+        start: The earliest time for a run, as a timezone-aware ``datetime`` or a Unix timestamp.
+        end: The latest time for a run, in the same form as ``start``.
+        misfire: How to catch up on runs that were missed while the cluster was down. ``"once"`` (the default) runs only
+            the latest, ``"skip"`` runs none, and ``"all"`` runs up to 100.
+        grace: How many seconds late a run may be before it counts as missed. Defaults to 60.
+        overlap: What to do if the previous run has not finished. ``"skip"`` (the default) omits the new run,
+            ``"queue"`` makes it wait, ``"cancel"`` cancels the previous run, and ``"allow"`` runs both.
+        jitter: The maximum random delay for each run, in seconds. Defaults to 0.
     """
 
     name: str

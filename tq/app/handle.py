@@ -1,4 +1,4 @@
-"""A task that was submitted: to wait for it, to look at it, to cancel it."""
+"""``TaskHandle``, which waits for, inspects and cancels a submitted task."""
 
 from __future__ import annotations
 
@@ -33,14 +33,11 @@ Decode = Callable[[TaskInfo], Any]
 
 
 class TaskHandle(Shared, Generic[T]):
-    """``T`` is what the function returns. Handles are cheap, hold no connection, and are equal when their ids are.
+    """A reference to a submitted task, for getting its result, checking its status or cancelling it.
 
-    Attributes:
-        id: of the task, text of a UUID; of a duplicate, of the task that is there.
-        outcome: ``created`` or ``duplicate`` of a submit; in ``BatchRefused.items`` also ``conflict``, ``queue_full``,
-            ``too_large``, ``invalid``, ``not_done`` or ``unknown``; ``""`` where
-            nothing was submitted (``app.handle(id)``).
-        error: why it was refused, or None.
+    ``Task.submit`` and ``App.handle`` return handles. A handle holds no connection of its own, and two handles are
+    equal if their IDs are equal. ``T`` is the task's result type. In a coroutine, use the methods with the prefix
+    ``a``, such as ``aresult``.
     """
 
     __slots__ = ("_app", "_decode", "_submitted")
@@ -56,19 +53,26 @@ class TaskHandle(Shared, Generic[T]):
 
     @property
     def app(self) -> App:
-        """Whose client it uses."""
+        """The app through which this handle contacts the broker."""
         return self._app
 
     @property
     def id(self) -> str:
+        """The task's ID, as a UUID string. For a duplicate submission, this is the ID of the existing task."""
         return self._submitted.id
 
     @property
     def outcome(self) -> str:
+        """The outcome of the submission: ``"created"`` or ``"duplicate"``.
+
+        In ``BatchRefused.items`` it can also be ``"conflict"``, ``"queue_full"``, ``"too_large"``, ``"invalid"``,
+        ``"not_done"`` or ``"unknown"``. It is empty for a handle from ``app.handle(id)``.
+        """
         return self._submitted.outcome
 
     @property
     def error(self) -> TqError | None:
+        """The reason why this call in a batch was not accepted, or None. If set, the handle's methods raise it."""
         return self._submitted.error
 
     def __repr__(self) -> str:
@@ -81,14 +85,23 @@ class TaskHandle(Shared, Generic[T]):
         return hash(self._submitted.raw_id)
 
     def result(self, timeout: float | None = None) -> T:
-        """What the function returned. Waits for the end, at most ``timeout`` seconds; in a coroutine await ``aresult``.
+        """Wait for the task to finish, and return its result. In a coroutine, use ``aresult``.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. By default, there is no limit.
+
+        Returns:
+            The value that the task's function returned.
 
         Raises:
-            TaskFailed: it is dead; with the type, message and traceback of the last attempt's error.
-            TaskCancelled, TaskExpired, TaskSkipped: it ended otherwise.
-            WaitTimeout: it has not ended yet, and goes on.
-            NotFound: it is unknown, or its result or itself was kept no longer.
-            BrokerUnavailable: no broker answers.
+            TaskFailed: The task failed permanently. The exception has the type, message and traceback of the last
+                error.
+            TaskCancelled: The task was cancelled.
+            TaskExpired: The task did not start in time.
+            TaskSkipped: The task did not run because a dependency was not met.
+            WaitTimeout: The task did not finish within ``timeout``. It is not cancelled.
+            NotFound: The task is unknown, or the task or its result is no longer retained.
+            BrokerUnavailable: No broker responded.
         """
         from tq.app.steps import awaiting
 
@@ -100,66 +113,120 @@ class TaskHandle(Shared, Generic[T]):
         return found
 
     def status(self) -> TaskInfo:
-        """The task as it is now. Raises NotFound."""
+        """Fetch the task's current state, attempts, progress and other details as a ``TaskInfo``.
+
+        Raises:
+            NotFound: The task is unknown or no longer retained.
+        """
         self._raise_refusal()
         return self._app.client.get(self._submitted.raw_id)
 
     def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
-        """Cancel it. Returns the state it led to: an end, or ``cancelling`` while a handler has ``grace`` seconds (10).
+        """Cancel the task. Cancelling a finished task has no effect.
 
-        wait: wait so many seconds for the end and return it.
+        Args:
+            wait: How many seconds to wait for the task to reach a final state. By default, the call does not wait.
+            grace: How many seconds a running task has to stop before its lease is revoked. Defaults to 10.
+
+        Returns:
+            The task's final state, or ``"cancelling"`` if it is still running.
 
         Raises:
-            NotFound: unknown. WaitTimeout: ``wait`` is over.
+            NotFound: The task is unknown or no longer retained.
+            WaitTimeout: The task did not finish within ``wait`` seconds.
         """
         self._raise_refusal()
         return self._app.client.cancel(self._submitted.raw_id, wait=wait, grace=grace)
 
     def retry(self, *, delay: float = 0) -> str:
-        """Run it again after it ended, other than by completing. Returns its new
-        state. Raises NotFound, InvalidState."""
+        """Run a dead, cancelled, expired or skipped task again, with its attempt count reset.
+
+        Args:
+            delay: How many seconds to wait before the task may start.
+
+        Returns:
+            The task's new state.
+
+        Raises:
+            NotFound: The task is unknown or no longer retained.
+            InvalidState: The task cannot be retried, for example because it is unfinished or has completed.
+        """
         self._raise_refusal()
         return self._app.client.retry(self._submitted.raw_id, delay=delay)
 
     def explain(self) -> Explanation:
-        """Why it is where it is. Raises NotFound."""
+        """Return an ``Explanation`` of the task's current state, such as why it has not started.
+
+        Raises:
+            NotFound: The task is unknown or no longer retained.
+        """
         self._raise_refusal()
         return self._app.client.explain(self._submitted.raw_id)
 
     def events(self, *, timeout: float | None = None) -> Events:
-        """What happens to it from now on; an iterator, and a context manager that ends it.
+        """Subscribe to the task's future events, such as its start and its completion.
 
-        timeout: seconds to wait for the next event before the iterator ends; None: without end.
+        Args:
+            timeout: How many seconds to wait for each event before the iteration ends. By default, there is no limit.
+
+        Returns:
+            An iterator of ``TaskEvent`` objects. Use it in a ``with`` block to close the subscription.
         """
         self._raise_refusal()
         return self._app.client.events(self._submitted.raw_id, timeout=timeout)
 
     def stream(self) -> Stream:
-        """The parts that it hands out from now on by ``current().stream(part)``, until it has ended: ``for part in
-        handle.stream()``, in a coroutine ``async for``. Nothing is stored: parts may be lost."""
+        """Iterate over the partial results that the task sends with ``current().stream(part)``.
+
+        Partial results are not stored. You do not receive those sent before you started iterating, and any of them can
+        be lost.
+
+        Returns:
+            An iterable for ``for`` or ``async for``, which ends when the task finishes.
+        """
         self._raise_refusal()
         return Stream(self._app, self._submitted.raw_id)
 
     def complete(self, result: T) -> bool:
-        """Answer a promise (``app.promise``). False: it had this answer already.
+        """Complete the promise that this handle refers to. See ``App.promise``.
+
+        Args:
+            result: The promise's value.
+
+        Returns:
+            True if this call completed the promise, or False if it already had the same value.
 
         Raises:
-            Conflict: another answer came first. InvalidRequest: it is not of the declared type.
-            InvalidState: a worker runs this task, or it has ended. NotFound: unknown.
+            Conflict: The promise already has a different outcome.
+            InvalidRequest: ``result`` does not have the declared type.
+            InvalidState: The task is not a promise, or it has finished in another way, such as by expiring.
+            NotFound: The promise is unknown.
         """
         self._raise_refusal()
         data, content_type = self._encoded(result)
         return self._app.client.complete(self._submitted.raw_id, data, content_type=content_type)
 
     def fail(self, text: str) -> bool:
-        """Say that there will be no answer: who waits for it gets ``TaskFailed``. Otherwise as ``complete``."""
+        """Fail the promise that this handle refers to, so that waiting for it raises ``TaskFailed``.
+
+        Args:
+            text: The error message.
+
+        Returns:
+            True if this call failed the promise, or False if it had already failed with the same error.
+
+        Raises:
+            Conflict: The promise already has a different outcome.
+            InvalidState: The task is not a promise, or it has finished in another way, such as by expiring.
+            NotFound: The promise is unknown.
+        """
         self._raise_refusal()
         return self._app.client.fail(self._submitted.raw_id, text)
 
     # ---- from coroutines ---------------------------------------------------------------------------
 
     async def aresult(self, timeout: float | None = None) -> T:
-        """``result`` from a coroutine, on trio or asyncio."""
+        """Wait up to ``timeout`` seconds for the task's result, on trio or asyncio. See ``result``."""
         from tq.app.steps import awaiting
 
         function = awaiting.gives_way()
@@ -170,37 +237,57 @@ class TaskHandle(Shared, Generic[T]):
         return found
 
     async def astatus(self) -> TaskInfo:
+        """Fetch the task's current state and details from a coroutine. See ``status``."""
         self._raise_refusal()
         info: TaskInfo = await self._app.ask("get", self._submitted.raw_id)
         return info
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
+        """Cancel the task from a coroutine. See ``cancel``."""
         self._raise_refusal()
         state: str = await self._app.ask("cancel", self._submitted.raw_id, wait=wait, grace=grace)
         return state
 
     async def aretry(self, *, delay: float = 0) -> str:
+        """Run a dead, cancelled, expired or skipped task again, from a coroutine. See ``retry``."""
         self._raise_refusal()
         state: str = await self._app.ask("retry", self._submitted.raw_id, delay=delay)
         return state
 
     async def aexplain(self) -> Explanation:
+        """Fetch an explanation of the task's current state from a coroutine. See ``explain``."""
         self._raise_refusal()
         explanation: Explanation = await self._app.ask("explain", self._submitted.raw_id)
         return explanation
 
     def aevents(self, *, timeout: float | None = None) -> AsyncEvents:
-        """``async with handle.aevents() as events: async for event in events: ...``, within ``async with app:``."""
+        """Subscribe to the task's future events from a coroutine.
+
+        Args:
+            timeout: How many seconds to wait for each event before the iteration ends. By default, there is no limit.
+
+        Raises:
+            InvalidState: The app was not opened with ``async with app:`` in this event loop.
+
+        Example:
+            ```python
+            async with app, handle.aevents(timeout=60) as events:
+                async for event in events:
+                    print(event)
+            ```
+        """
         self._raise_refusal()
         return self._app.async_client.events(self._submitted.raw_id, timeout=timeout)
 
     async def acomplete(self, result: T) -> bool:
+        """Complete the promise from a coroutine. See ``complete``."""
         self._raise_refusal()
         data, content_type = self._encoded(result)
         is_new: bool = await self._app.ask("complete", self._submitted.raw_id, data, content_type=content_type)
         return is_new
 
     async def afail(self, text: str) -> bool:
+        """Fail the promise from a coroutine. See ``fail``."""
         self._raise_refusal()
         is_new: bool = await self._app.ask("fail", self._submitted.raw_id, text)
         return is_new
@@ -208,7 +295,7 @@ class TaskHandle(Shared, Generic[T]):
     # ---- inside --------------------------------------------------------------------------------------
 
     def result_here(self, timeout: float | None) -> T:
-        """``result``, for which a function is never put aside."""
+        """Wait for the result without ever suspending the calling task."""
         self._raise_refusal()
         with waiting(self._submitted.raw_id if timeout is None else None):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
@@ -222,11 +309,11 @@ class TaskHandle(Shared, Generic[T]):
 
     @property
     def definition(self) -> Definition | None:
-        """Of its function or promise, if that is known here."""
+        """The definition of the task's function or promise, or None if the handle was created without one."""
         return getattr(getattr(self._decode, "__self__", None), "definition", None)
 
     def submitted_as(self, submitted: Submitted) -> TaskHandle[T]:
-        """The same, with what the broker said to its submit."""
+        """Return a copy of this handle with the given submission outcome."""
         return TaskHandle(self._app, submitted, self._decode)
 
     def _encoded(self, result: T) -> tuple[bytes, str]:

@@ -1,4 +1,4 @@
-"""What may be said of a task, at its declaration and at each submit."""
+"""The options of a task declaration and of a submission, and their validation."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ ErrorTest = type[BaseException] | Callable[[BaseException], bool]
 
 
 class Undo(Protocol):
-    """A task."""
+    """A task that is used as a compensation."""
 
     def spec(self, /, *args: Any, **kwargs: Any) -> TaskSpec: ...
 
 
 class Keys(TypedDict, total=False):
-    """What may be made of the arguments of a call."""
+    """The options whose values can be computed from a call's arguments."""
 
     unique: UniqueKey | None
     order_key: Key | None
@@ -40,51 +40,67 @@ class Keys(TypedDict, total=False):
 
 
 class Options(OneSubmit, Keys, total=False):
-    """Of a submit; those of the declaration hold where nothing is said. Times are seconds. None: the broker's default.
+    """The options of a submission, as accepted by ``Task.options`` and ``Workflow.options``.
+
+    An option that you omit keeps its value from ``@app.task``. Passing None restores the default. All durations are in
+    seconds. Time limits are off by default, and queue settings can change the defaults of ``timeout``, ``expires_in``,
+    ``retry`` and ``result_ttl``.
+
+    ``unique``, ``tags``, ``order_key``, ``concurrency_key``, ``rate_key`` and ``fair_key`` also accept a function that
+    computes the value from the task's arguments. For the four ``_key`` options, the function may return None to give
+    that call no key.
 
     Attributes:
-        queue: where the task waits.
-        priority: 0 (last) to 255 (first).
-        retry: when failed attempts run again.
-        timeout: seconds one attempt may take.
-        deadline: seconds from the submit until it must have ended, all attempts together.
-        expires_in: given up, state ``expired``, if it has not started by then.
-        result_ttl: seconds the result is kept.
-        undo_after: seconds that it can be retried, once all attempts have failed, before its steps are undone; a day
-            unless given.
-        tags: texts to find it by, or a function of the call's arguments that returns them.
-        headers: texts for the handler; those of a submit are added to those of the declaration.
-        unique: at most one live task has this key: a text, a ``Unique``, or a function of the call's arguments that
-            returns one. Or a ``Debounce``: of calls in quick succession the last one runs.
-        order_key: tasks of the queue with this key run one after the other, in the order of submission. This and the
-            following keys are texts, or functions of the call's arguments that return one, or None.
-        concurrency_key: ``concurrency`` tasks with this key run at once, over all workers.
-        concurrency: how many, from now on; 1 unless it was said.
-        rate_key: tasks with this key start at a ``rate``, over all workers.
-        rate: which one, from now on, as ``"100/s"`` or ``"5/m"``.
-        fair_key: tasks of equal priority start by turns among these keys.
-        delay: seconds before it may start.
-        not_before: aware datetime or epoch seconds before which it does not start.
-        idempotency_key: the same key again answers with the first task.
-        id: a UUID, made by the client unless given.
-        depends_on: tasks that must have completed before: ids, or ``After`` each. See also ``then``.
-        undo: a task with the same parameters, which runs if the function that submits this one does not complete; see
-            ``step``.
+        queue: The queue to submit to. Defaults to ``"default"``.
+        priority: An integer from 0 to 255. Higher priorities start first. Defaults to 150.
+        retry: A ``Retry`` policy. The built-in default is 5 attempts with exponential backoff.
+        timeout: The time limit for one attempt.
+        deadline: The time limit for the whole task, counted from its submission and including all attempts.
+        expires_in: How long the task may wait to start before it becomes ``expired``.
+        result_ttl: How long the result is kept. The built-in default is one day.
+        undo_after: How long a durable task that has used up its attempts can still be retried before its compensations
+            run. Defaults to one day.
+        tags: Strings by which you can search for the task.
+        headers: String metadata that the task reads from ``current().headers``. These headers are merged into the
+            declared ones.
+        unique: A deduplication key or a ``Unique``: at most one unfinished task has a given key. With a ``Debounce``,
+            only the last of several submissions in quick succession runs.
+        order_key: Tasks with the same key and queue run one at a time, in submission order.
+        concurrency_key: Tasks with the same key share a concurrency limit across all workers.
+        concurrency: The limit for ``concurrency_key``, which applies to the key from this submission on. A key whose
+            limit was never set allows 1 task.
+        rate_key: Tasks with the same key share a rate limit across all workers.
+        rate: The limit for ``rate_key``, such as ``"100/s"`` or ``"5/m"``. It applies to the key from this submission
+            on.
+        fair_key: Tasks of equal priority start round-robin across these keys, such as one key per tenant.
+        delay: How long to wait after the submission before the task may start.
+        not_before: The earliest start time, as a timezone-aware ``datetime`` or a Unix timestamp.
+        idempotency_key: A key that makes the submission safe to repeat. Submitting the same task with the same key
+            returns the first task instead of creating another.
+        id: The task's ID, a UUID. By default, the client generates one.
+        depends_on: The IDs of tasks that must complete before this task starts. Use ``After`` for other conditions, or
+            ``Workflow.then`` to build a chain.
+        undo: The compensation: a task with the same parameters as this one. It runs if the durable task that made this
+            submission does not complete. See ``step``.
     """
 
     undo: Undo | None
 
 
 class TaskOptions(EachSubmit, Keys, total=False):
-    """Of a declaration: those of ``Options`` that fit every submit, and how the function runs.
+    """The options of ``@app.task``.
+
+    These are the attributes below, which control how the function runs, and all of ``Options`` except ``id``,
+    ``idempotency_key``, ``not_before``, ``depends_on`` and ``undo``.
 
     Attributes:
-        name: the type of its tasks; ``module.function`` unless given.
-        executor: of a ``def``: ``"thread"`` (the default) or ``"process"``.
-        runtime: of an ``async def``: ``"trio"`` (the default) or ``"asyncio"``.
-        retry_on: exceptions, or tests of one; every other one is permanent.
-        give_up_on: exceptions, or tests of one, that are permanent whatever ``retry_on`` says.
-        codec: how arguments and results become bytes; the app's unless given.
+        name: The task type, by which workers find the function. Defaults to ``module.function``.
+        executor: Where a ``def`` function runs: ``"thread"`` (the default) or ``"process"``.
+        runtime: The event loop of an ``async def`` function: ``"trio"`` (the default) or ``"asyncio"``.
+        retry_on: The exception classes, or predicates on an exception, to retry. Any other exception fails the task
+            permanently. By default, all errors are retried.
+        give_up_on: Exception classes or predicates that fail the task permanently, even if they match ``retry_on``.
+        codec: The serializer for arguments and results. Defaults to the app's codec.
     """
 
     name: str | None

@@ -1,13 +1,7 @@
-"""What a person, an event or another program will say: a task that no worker runs, and that whoever knows the result
-completes.
+"""Promises: values that a person or another program supplies to a waiting task.
 
-    allowed = app.promise("allowed", bool, queue="support")
-
-    if await allowed.task("May I?"): ...       # a question of this run
-    await delivered.task(key=order)            # one for all who name this key
-    delivered.complete(order, Delivery("ana"))
-
-Its type goes with it as JSON Schema, for who answers elsewhere.
+A promise is stored as a task that no worker runs. Its type is attached as a JSON Schema, for callers that complete it
+without access to the app's code.
 """
 
 from __future__ import annotations
@@ -38,14 +32,15 @@ SCHEMA_BYTES_MAX: Final = limits.HEADERS_BYTES_MAX // 2
 
 
 class PromiseOptions(TypedDict, total=False):
-    """Of ``app.promise``: as those of a task, where they make sense without a worker.
+    """The options of ``App.promise``.
 
     Attributes:
-        queue: where it waits. Who may submit to it may answer.
-        expires_in: seconds until it is given up, a year unless given.
-        result_ttl: seconds the answer is kept.
-        tags: texts to find it by.
-        headers: texts for who answers.
+        queue: The queue that holds the promise. Anyone who may submit to this queue may complete the promise. Defaults
+            to ``"default"``.
+        expires_in: How many seconds the promise stays open before it expires. Defaults to one year.
+        result_ttl: How many seconds the promise's value is kept.
+        tags: Strings by which you can search for the promise.
+        headers: String metadata for the person or program that completes the promise.
     """
 
     queue: str
@@ -56,7 +51,15 @@ class PromiseOptions(TypedDict, total=False):
 
 
 class Promise(Shared, Generic[R]):
-    """Something that will be said by somebody. ``R`` is its type. Made by ``app.promise``."""
+    """A value of type ``R`` that a person or another program supplies later, such as an approval or a callback.
+
+    Declare it with ``App.promise``. A task waits for the value with ``await promise.task(...)``. You supply the value
+    with ``complete``, with ``tq complete``, in the web UI, or through the HTTP API.
+
+    Attributes:
+        name: The promise's name, which appears as its task type.
+        queue: The queue that holds the promise.
+    """
 
     def __init__(self, app: App, name: str, hint: Any, options: Mapping[str, Any]) -> None:
         check_names("app.promise()", options, frozenset(PromiseOptions.__annotations__))
@@ -82,30 +85,51 @@ class Promise(Shared, Generic[R]):
         return self.stands_as
 
     def task(self, question: Any = None, /, *, key: str | None = None) -> Workflow[R]:
-        """A question, to await. Two that ask the same are two. With a ``key`` there is one for all who name it, also
-        for who answers before anybody asks.
+        """Prepare a request for the promise's value. Await it, or call its ``result()`` in a ``def`` function.
+
+        Args:
+            question: A serializable value, such as a prompt, to show to whoever completes the promise.
+            key: A string that identifies the request, such as an order ID. All callers with the same key share one
+                value, which may be supplied before anyone waits for it. Without a key, each call is a separate request.
+
+        Returns:
+            A ``Workflow`` whose result is the value. Use ``aresult(timeout=...)`` to limit the wait.
 
         Raises:
-            InvalidRequest: the question or the key cannot be carried.
+            InvalidRequest: The question cannot be serialized, or the key is invalid.
         """
         asked = {} if question is None else {"question": question}
         return _Asked(self.question(key).task(**asked).nodes)
 
     def handle(self, *, key: str) -> TaskHandle[R]:
-        """Of the one with this key, whether it is there yet or not. Nothing is asked. By an id: ``app.handle``."""
+        """Return a handle for the promise with this key, without contacting the broker.
+
+        The promise does not have to exist yet. To get a handle by ID instead, use ``App.handle``.
+
+        Args:
+            key: The key that is passed to ``task`` and ``complete``.
+        """
         return self._question.handle(promise_id(self.queue, self.name, key))
 
     def complete(self, key: str, result: R) -> bool:
-        """Say it to all who wait for this key, or will. False: it was said before.
+        """Supply the value to every task that is waiting for this key, or that waits for it later.
+
+        Args:
+            key: The key that the tasks pass to ``task(key=...)``.
+            result: The promise's value.
+
+        Returns:
+            True if this call completed the promise, or False if it already had the same value.
 
         Raises:
-            Conflict: another answer came first. InvalidRequest: it is not of the declared type.
+            Conflict: The promise already has a different outcome.
+            InvalidRequest: ``result`` does not have the declared type.
         """
         spec, data, content_type = self._said(key, result)
         return self._app.client.complete(spec, data, content_type=content_type)
 
     async def acomplete(self, key: str, result: R) -> bool:
-        """``complete`` from a coroutine."""
+        """Supply the value for this key from a coroutine. See ``complete``."""
         spec, data, content_type = self._said(key, result)
         is_new: bool = await self._app.ask("complete", spec, data, content_type=content_type)
         return is_new
@@ -116,11 +140,11 @@ class Promise(Shared, Generic[R]):
         return self.question(key).spec(), data, content_type
 
     def question(self, key: str | None) -> BoundTask[..., Any]:
-        """What is submitted for it."""
+        """Return the task that represents this promise in the broker."""
         return self._question if key is None else self._question.named(key)
 
     def encoded(self, result: R) -> tuple[str, bytes]:
-        """(content type, bytes). Raises InvalidRequest."""
+        """Serialize a value as ``(content type, data)``. Raises ``InvalidRequest`` if it has the wrong type."""
         definition = self._question.definition
         return definition.codec.encode(result, definition.result_hint)
 

@@ -1,8 +1,6 @@
-"""A function that can be submitted, with its signature and its types as they were.
+"""The task objects that ``@app.task`` creates, which keep the signature and types of the decorated function.
 
-A ``Task`` is called as the function was, here and now. ``submit`` takes the same arguments and gives a handle of
-the same result; ``options`` gives the same again with other options. What a submit costs beside the client is
-binding the arguments by name, JSON, and a record.
+A submission binds the arguments to parameter names, serializes them, and passes a ``TaskSpec`` to the client.
 """
 
 from __future__ import annotations
@@ -38,8 +36,11 @@ NOTED_BYTES_MAX: Final = 256
 
 
 class BoundTask(Shared, Generic[P, R]):
-    """A task with options for its next submits. ``R`` is what the function returns, of an
-    ``async def`` what it yields in the end."""
+    """A task combined with submission options, as returned by ``Task.options``.
+
+    You can reuse it for any number of submissions. ``P`` stands for the function's parameters, and ``R`` for its result
+    (the awaited result, for an ``async def`` function).
+    """
 
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
         self.app = app
@@ -53,12 +54,12 @@ class BoundTask(Shared, Generic[P, R]):
 
     @property
     def name(self) -> str:
-        """The type of its tasks."""
+        """The task type, by which workers find the function. Defaults to ``module.function``."""
         return self.definition.name
 
     @property
     def queue(self) -> str:
-        """Where its submits go."""
+        """The name of the queue that this task is submitted to."""
         return str(self.chosen.get("queue") or "default")
 
     def __repr__(self) -> str:
@@ -71,21 +72,47 @@ class BoundTask(Shared, Generic[P, R]):
         return _with_options, (task, changed, [name for name in task.chosen if name not in self.chosen])
 
     def options(self, **changes: Unpack[Options]) -> BoundTask[P, R]:
-        """The same task with these options, for one submit or many; see ``Options``.
+        """Return a copy of this task with different submission options. The original is unchanged.
+
+        Args:
+            **changes: The options to override, such as ``queue``, ``priority``, ``delay`` (in seconds), ``retry`` or
+                ``idempotency_key``. ``Options`` lists them all. Most values are validated when you submit.
 
         Raises:
-            TypeError: there is no such option. InvalidRequest: one has a value that it cannot have.
+            TypeError: An option name is unknown.
+            InvalidRequest: ``tags`` or ``headers`` has the wrong type.
+
+        Example:
+            ```python
+            send_mail.options(delay=60, priority=Priority.HIGH).submit("ana@example.org")
+            ```
         """
         check_names(f"{self.name}.options()", changes, SUBMITTED)
         return BoundTask(self.app, self.definition, merged(self.chosen, changes))
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[R]:
-        """Submit one call.
+        """Submit the task for a worker to run, and return as soon as the cluster has stored it.
+
+        Pass the same arguments as you would to the function. To set options such as a delay, call ``options(...)``
+        first. In a coroutine, use ``asubmit``.
+
+        Returns:
+            A ``TaskHandle`` for getting the result, checking the status or cancelling the task.
 
         Raises:
-            InvalidRequest: the arguments do not fit the function, or one cannot be carried; it is named.
-            PayloadTooLarge, Conflict, QueueFull: the broker refuses the task.
-            Backpressure, BrokerUnavailable: about the broker.
+            InvalidRequest: An argument does not match the function's signature or cannot be serialized, or an option is
+                invalid.
+            PayloadTooLarge: The serialized arguments exceed the size limit of 10 MiB.
+            Conflict: The ID or idempotency key already belongs to a task with different content.
+            QueueFull: The queue has reached its maximum length.
+            Backpressure: The broker is overloaded.
+            BrokerUnavailable: No broker responded in time. The task may or may not have been stored.
+
+        Example:
+            ```python
+            handle = add.submit(2, 3)
+            assert handle.result(timeout=60) == 5
+            ```
         """
         context = CURRENT.get(None)
         if context is not None and (context.memory is not None or self.chosen.get("undo")):
@@ -97,24 +124,38 @@ class BoundTask(Shared, Generic[P, R]):
         return self._handle(submitted)
 
     def submit_many(self, calls: Iterable[Call], *, atomic: bool = False) -> list[TaskHandle[R]]:
-        """Submit many calls, 1,000 in a request; a handle for each, in order.
+        """Submit many calls of this task, in batches of up to 1,000 per request.
 
         Args:
-            calls: tuples of arguments by place, or mappings of arguments by name.
-            atomic: all or none, at most 1,000.
+            calls: One item per task: a tuple of positional arguments, or a mapping of keyword arguments.
+            atomic: Whether to submit either all of the tasks or none. An atomic batch holds at most 1,000 tasks.
+
+        Returns:
+            One handle per call, in the same order.
 
         Raises:
-            InvalidRequest: one of them does not fit the function; it is named, and nothing was submitted.
-            BatchRefused: the broker refused some. ``items`` has the handles of all, in order, each with ``outcome`` and
-                ``error``; unless atomic, those without error are submitted.
-            Backpressure, BrokerUnavailable: the one request was refused, or not answered.
+            InvalidRequest: A call does not match the function's signature, or the task has an ``undo``. Nothing was
+                submitted.
+            BatchRefused: Some calls were not accepted. The exception's ``items`` has a handle for every call, each with
+                its ``outcome`` and ``error``. Unless ``atomic`` is set, the calls without an error were submitted.
+            Backpressure: The batch fit into one request, which the overloaded broker rejected.
+            BrokerUnavailable: The batch fit into one request, and no broker responded in time.
+
+        Example:
+            ```python
+            handles = add.submit_many([(1, 2), {"a": 3, "b": 4}])
+            ```
         """
         from tq.app.steps.submits import submit_many
 
         return self._handles(submit_many(self.app, self._specs(calls), atomic=atomic))
 
     async def asubmit(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[R]:
-        """``submit`` from a coroutine, on trio or asyncio: the loop is not blocked. Best within ``async with app:``."""
+        """Submit the task from a trio or asyncio coroutine, without blocking the event loop.
+
+        The arguments, result and exceptions are those of ``submit``. Inside ``async with app:`` the request uses the
+        event loop's own connection. Otherwise it runs in a thread.
+        """
         context = CURRENT.get(None)
         if context is not None and (context.memory is not None or self.chosen.get("undo")):
             return self._handle_of(await self.task(*args, **kwargs).asubmit())
@@ -125,28 +166,51 @@ class BoundTask(Shared, Generic[P, R]):
         return self._handle(submitted)
 
     async def asubmit_many(self, calls: Iterable[Call], *, atomic: bool = False) -> list[TaskHandle[R]]:
-        """``submit_many`` from a coroutine."""
+        """Submit many calls from a coroutine. The arguments, result and exceptions are those of ``submit_many``."""
         from tq.app.steps.submits import asubmit_many
 
         return self._handles(await asubmit_many(self.app, self._specs(calls), atomic=atomic))
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R]:
-        """A call that is not submitted yet, to go on from:
-        ``fetch.task(url).then(parse).submit()``. Raises InvalidRequest as ``submit``."""
+        """Prepare a call with these arguments, without submitting it.
+
+        Returns:
+            A ``Workflow`` of one task. Extend it with ``then``, add it to a ``group``, submit it, or await it.
+
+        Raises:
+            InvalidRequest: An argument does not match the function's signature or cannot be serialized.
+
+        Example:
+            ```python
+            add.task(2, 2).then(add, 4).submit()  # computes (2 + 2) + 4
+            ```
+        """
         self.definition.encode_call(args, kwargs)
         return Workflow((Node(self, args, kwargs),))
 
     def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
-        """What ``submit`` would send: for a batch of several tasks, ``app.client.submit_many([...])``."""
+        """Return the ``TaskSpec`` that ``submit`` would send for these arguments, without submitting it.
+
+        Use it to submit different tasks in one batch: ``app.client.submit_many([add.spec(1, 2), ping.spec()])``.
+
+        Raises:
+            InvalidRequest: An argument does not match the function's signature or cannot be serialized.
+        """
         return self._spec(args, kwargs)
 
     def handle(self, id: TaskId) -> TaskHandle[R]:
-        """Of a task that was submitted before. Nothing is asked; InvalidRequest if it is no id."""
+        """Return a handle for an existing task of this type without contacting the broker.
+
+        Args:
+            id: The task's ID.
+
+        Raises:
+            InvalidRequest: ``id`` is not a UUID.
+        """
         return self._handle(Submitted(to_bytes("id", id), "", None))
 
     def check(self) -> None:
-        """Raises InvalidRequest for a name or options that a broker would refuse, whatever the arguments are. Warns of
-        those that make no sense together."""
+        """Raise ``InvalidRequest`` if a broker would reject the name or options, and warn about conflicting options."""
         said: dict[str, Any] = {
             name: "key" if callable(key) else key for name, key in self._keys.items() if name != "tags"
         }
@@ -160,7 +224,7 @@ class BoundTask(Shared, Generic[P, R]):
     # ---- inside --------------------------------------------------------------------------------------
 
     def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], takes: str | None) -> TaskSpec:
-        """``spec``. takes: the argument that is the result of another task."""
+        """Build a ``TaskSpec``. ``takes`` names the parameter that will receive another task's result, if any."""
         if takes is None:
             return self._spec(args, dict(kwargs))
         content_type, payload = self.definition.encode_step(args, kwargs, takes)
@@ -271,7 +335,14 @@ class _Declared(BoundTask[P, R]):
 
 
 class Task(_Declared[P, R]):
-    """Of a ``def``: calling it runs the function here."""
+    """A ``def`` function that is registered with ``@app.task``.
+
+    ``add.submit(2, 3)`` sends the task to a worker. ``add(2, 3)`` calls the function directly in the current process,
+    without a broker or retries.
+
+    Attributes:
+        function: The undecorated function.
+    """
 
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
         super().__init__(app, definition, options)
@@ -283,7 +354,14 @@ class Task(_Declared[P, R]):
 
 
 class AsyncTask(_Declared[P, R]):
-    """Of an ``async def``: awaiting a call runs the function here."""
+    """An ``async def`` function that is registered with ``@app.task``.
+
+    It has the same methods as ``Task``. ``await fetch(url)`` calls the function directly in the current process,
+    without a broker or retries. Workers run the function on trio unless it is declared with ``runtime="asyncio"``.
+
+    Attributes:
+        function: The undecorated function.
+    """
 
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
         super().__init__(app, definition, options)

@@ -1,4 +1,4 @@
-"""``sleep``: a function waits for a time."""
+"""``sleep``, the durable timer."""
 
 from __future__ import annotations
 
@@ -19,13 +19,28 @@ from tq.world import RealClock
 
 
 def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
-    """Let the function wait for so many seconds, or until a time: ``await sleep(3 * DAY)``, in a ``def`` without
-    ``await``. After some seconds it takes no slot of a worker, and goes on at its time, whatever became of that one.
+    """Pause the current task for a duration or until a given time. The timer survives crashes and restarts.
 
-    Outside of a worker it sleeps.
+    Await the call in an ``async def`` function. In a ``def`` function, call it without ``await``.
+
+    A sleep of more than a few seconds suspends the task and frees its worker slot. When the timer fires, a worker
+    replays the task function from the beginning, so put earlier side effects into steps. Outside a worker, this is an
+    ordinary sleep.
+
+    Args:
+        until: A number of seconds, a ``timedelta``, or a timezone-aware ``datetime`` at which to resume.
 
     Raises:
-        InvalidRequest: no number of seconds, or a time without a time zone. InvalidState: within a step.
+        InvalidRequest: ``until`` is not a valid duration, or is a ``datetime`` without a time zone.
+        InvalidState: The function was called inside a step.
+
+    Example:
+        ```python
+        @app.task
+        async def remind(to: str) -> None:
+            await sleep(timedelta(days=3))
+            await send_mail.task(to, "How is it going?")
+        ```
     """
     for_ms, until_ms = _time(until)
     context = waiting_context("sleep()")

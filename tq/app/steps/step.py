@@ -1,8 +1,6 @@
-"""``step``: a call whose result the task remembers, so that no later run of its function does it again.
+"""``step``, which stores a function's result so that a replay of the task does not call the function again.
 
-    charge = step(bank.charge)           @step                     @step(key=lambda order, cents: order)
-
-A step is called as its function is. Outside of a worker that is all that happens.
+Outside a worker, a step calls its function and stores nothing.
 """
 
 from __future__ import annotations
@@ -72,7 +70,15 @@ class _Step(Generic[P, R]):
         return None
 
     def result(self) -> R | None:
-        """In the task that undoes it: what it returned, or None if that is not known."""
+        """Return the result of the step that is being compensated. Call this inside the step's ``undo`` task.
+
+        Returns:
+            The stored result, or None if there is none, for example because the step started but never finished.
+
+        Raises:
+            InvalidState: The step has no ``undo``, or the current task is not a compensation.
+            NotInHandler: No task is running in this context.
+        """
         context = current()
         if self.undo is None or not is_undo(context):
             raise InvalidState(f"result() of step {self.identity.name} is for the task that undoes it")
@@ -86,7 +92,7 @@ class _Step(Generic[P, R]):
 
 
 class Step(_Step[P, R]):
-    """Of a ``def``."""
+    """A step that wraps a ``def`` function. Call it with the function's arguments."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         if self._made_in is not None and CURRENT.get(None) is None:  # in a thread of the handler's own
@@ -118,7 +124,7 @@ class Step(_Step[P, R]):
 
 
 class AsyncStep(_Step[P, R]):
-    """Of an ``async def``."""
+    """A step that wraps an ``async def`` function. Call it with the function's arguments, and await the result."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         if CURRENT.get(None) is not None:
@@ -148,7 +154,7 @@ class AsyncStep(_Step[P, R]):
 
 
 class Declare(Protocol):
-    """``@step(...)``."""
+    """The decorator that ``step(key=...)`` returns."""
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
@@ -158,7 +164,7 @@ class Declare(Protocol):
 
 
 class DeclareUndone(Protocol[P]):
-    """``@step(undo=...)``, which takes what the step takes."""
+    """The decorator that ``step(undo=...)`` returns. The function must have the same parameters as the compensation."""
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncStep[P, R]: ...  # type: ignore[overload-overlap]
@@ -194,20 +200,39 @@ def step(
 
     tq stores the result of each call. When the task is replayed after a failure, a crash or a wait, the call returns
     the stored result without running the function. Put side effects and non-deterministic work (time, randomness,
-    queries) into steps.
+    queries) into steps. Outside a worker, a step is an ordinary function call.
 
     A step runs at least once: it runs again if it raises, or if its worker dies before the result is stored. Pass
     ``current().step_id``, which stays the same, as the idempotency key of an external effect.
+
+    A call is identified by the function's name and its arguments (or ``key``). If you change either, unfinished tasks
+    run the step again.
 
     Args:
         function: A ``def`` or ``async def`` function whose result can be serialized like a task's result.
         key: Identifies a call instead of its arguments. Either a value, or a function that takes some or all of the
             arguments. Use it for calls that cost money, and for arguments that are large or not serializable.
-        undo: The compensation: a task with the same parameters as the function. If the durable task does not
-            complete, tq submits the compensations of its steps in reverse order.
+        undo: The compensation: a task with the same parameters as the function. If the durable task does not complete,
+            tq submits the compensations of its steps in reverse order.
+
+    Returns:
+        A callable with the function's signature. Without ``function``, a decorator that returns one.
 
     Raises:
-        InvalidRequest: The function has no name of its own, and no ``key`` was given.
+        InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and no
+            ``key`` was given.
+
+    Example:
+        ```python
+        @step
+        def charge(order: str, cents: int) -> str:
+            return bank.charge(cents, idempotency_key=current().step_id)
+
+        @app.task
+        def sell(order: str, cents: int) -> None:
+            receipt = charge(order, cents)
+            send_receipt(order, receipt)  # if this raises, the retry reuses the stored receipt
+        ```
     """
 
     def declare(function: Callable[..., Any]) -> _Step[..., Any]:

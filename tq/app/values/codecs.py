@@ -1,9 +1,8 @@
-"""How the arguments of a call and its result become bytes and come back.
+"""Serialization of task arguments and results.
 
-``JsonCodec`` is the default. What a task's function declares by its type hints decides how a value is carried, so
-both sides must have the same function; see ``tq.app.values.typed``. A codec of one's own has the two methods of
-``Codec``, for other formats, for encryption or compression. There is none that runs what the bytes say (pickle), and
-never will be.
+``JsonCodec`` is the default. It follows the function's type hints, so the submitter and the worker must declare the
+same signature (see ``tq.app.values.typed``). tq deliberately has no codec that can execute code while decoding, such as
+pickle.
 """
 
 from __future__ import annotations
@@ -25,19 +24,39 @@ PLACE_CHARS_MAX: Final = 100  # of where a value stands, in a message
 
 
 class Codec(Protocol):
-    """Arguments and results as bytes. Methods are called from any thread.
+    """The interface for serializing task arguments and results.
 
-    ``hint`` says what is declared. For the arguments of a call it is a dict, name of the parameter -> type, and the
-    value is a dict too: name -> value, of those that were given. For a result it is the declared type. A codec that
-    needs no types may leave it alone.
+    Implement it to use another format, encryption or compression, and pass an instance as ``codec=`` to ``App`` or
+    ``@app.task``. Both methods must be thread-safe.
+
+    For a call's arguments, the value is a dict of the supplied arguments by parameter name, and ``hint`` is a dict of
+    the parameters' types. For a result, ``hint`` is the declared return type. A codec may ignore ``hint``.
     """
 
     def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
-        """(content type, bytes). Raises what it likes for a value that it cannot carry, best InvalidRequest."""
+        """Serialize a call's arguments or a result.
+
+        Args:
+            value: A dict of arguments by parameter name, or a result.
+            hint: A dict of types by parameter name, or the declared return type.
+
+        Returns:
+            A tuple of the content type and the serialized data.
+
+        Raises:
+            InvalidRequest: The value cannot be serialized. Other exception types are allowed, but this one is
+                preferred.
+        """
         ...
 
     def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
-        """The value again. content_type: what the sender said; empty when that is not known."""
+        """Deserialize and return a value that ``encode`` serialized.
+
+        Args:
+            data: The serialized data.
+            content_type: The content type that the sender specified, or an empty string if it is unknown.
+            hint: A dict of types by parameter name, or the declared return type.
+        """
         ...
 
 
@@ -54,10 +73,12 @@ class _Call(NamedTuple):
 
 
 class JsonCodec:
-    """JSON, exact: what arrives equals what was sent, or is refused with the place of what cannot be carried.
+    """The default codec, which serializes values as JSON according to their type hints.
 
-    Bytes are left alone: a call whose one parameter is declared ``bytes`` has them as its payload, and a result that is
-    bytes stays so, under the content type ``application/octet-stream``.
+    A value either arrives equal to what was sent, or is rejected with an error that identifies the offending field.
+
+    Raw bytes bypass JSON and use the content type ``application/octet-stream``. This applies to a ``bytes`` result, and
+    to the argument of a task whose only parameter is declared as ``bytes``.
     """
 
     def __init__(self) -> None:
@@ -67,7 +88,12 @@ class JsonCodec:
     # ---- a call ------------------------------------------------------------------------------------
 
     def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
-        """Raises InvalidRequest, naming argument and place."""
+        """Serialize a call's arguments or a result, and return ``(content type, data)``. See ``Codec.encode``.
+
+        Raises:
+            InvalidRequest: A value does not match its type hint or cannot be serialized. The message identifies the
+                argument and the field.
+        """
         if hint.__class__ is Hints:
             return self._encode_call(value, hint)
         if value.__class__ is bytes:
@@ -81,7 +107,12 @@ class JsonCodec:
             raise _refused("the result", error.fault) from error
 
     def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
-        """Raises InvalidRequest, naming argument and place."""
+        """Deserialize a call's arguments or a result to the declared types. See ``Codec.decode``.
+
+        Raises:
+            InvalidRequest: The data is not JSON or does not match the type hint. The message identifies the argument
+                and the field.
+        """
         if hint.__class__ is Hints:
             return self._decode_call(data, content_type, hint)
         if content_type == BYTES or (hint is bytes and content_type != JSON):
@@ -96,9 +127,9 @@ class JsonCodec:
             raise _refused("the result", error.fault) from error
 
     def check(self, hint: Any, what: str, *, may_be_unknown: bool = False) -> None:
-        """Raises InvalidRequest if values of this type cannot be carried whatever they are.
+        """Raise ``InvalidRequest`` if no value of this type can be serialized.
 
-        may_be_unknown: what it names may be defined later.
+        With ``may_be_unknown``, the hint may refer to names that are not defined yet.
         """
         try:
             carrier_of(hint)

@@ -1,4 +1,4 @@
-"""Workflows and groups that were submitted: to wait for them, to look at them, to cancel them."""
+"""Handles that wait for, inspect and cancel submitted workflows and groups."""
 
 from __future__ import annotations
 
@@ -33,10 +33,13 @@ _NO_FAILURE: Final = tuple(reason.name.lower() for reason in NO_FAILURE)
 
 
 class WorkflowHandle(TaskHandle[R]):
-    """A workflow that was submitted: the handle of its last step, and of the others.
+    """A reference to a submitted workflow.
+
+    ``result``, ``cancel`` and ``retry`` apply to the whole workflow. The other members, such as ``id`` and ``status``,
+    refer to its last task.
 
     Attributes:
-        steps: a handle for each step, in order. What is there for failures is not among them.
+        steps: A handle for each task or group in the chain, in order. ``on_failure`` tasks are not included.
     """
 
     __slots__ = ("_rescues", "steps")
@@ -58,12 +61,24 @@ class WorkflowHandle(TaskHandle[R]):
         return _handle_of, (type(self), owner, submitted, self.steps, self._rescues)
 
     def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
-        """Cancel all that has not ended, also what is there for failures. Returns the state of the
-        last step, as the handle of a task does."""
+        """Cancel all of the workflow's unfinished tasks, including its ``on_failure`` tasks.
+
+        Args:
+            wait: How many seconds to wait for the last task to reach a final state. By default, the call does not wait.
+            grace: How many seconds a running task has to stop before its lease is revoked. Defaults to 10.
+
+        Returns:
+            The last task's final state, or ``"cancelling"`` if it is still running.
+
+        Raises:
+            NotFound: The last task is unknown or no longer retained.
+            WaitTimeout: The last task did not finish within ``wait`` seconds.
+        """
         self.app.client.cancel_many(self._to_cancel(), grace=grace)
         return super().cancel(wait=wait, grace=grace)
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
+        """Cancel all of the workflow's unfinished tasks from a coroutine. See ``cancel``."""
         await self.app.ask("cancel_many", self._to_cancel(), grace=grace)
         return await super().acancel(wait=wait, grace=grace)
 
@@ -72,11 +87,22 @@ class WorkflowHandle(TaskHandle[R]):
         return [handle.id for handle in (*self._rescues, *reversed(self.steps))]
 
     def retry(self, *, delay: float = 0) -> str:
-        """Go on where it has failed or was cancelled: what completed does not run again. Returns the state of the last
-        step. Raises InvalidState: there is no such step."""
+        """Resume the workflow from the task that failed or was cancelled. Completed tasks do not run again.
+
+        Args:
+            delay: How many seconds to wait before the first retried task may start.
+
+        Returns:
+            The new state of the workflow's last task.
+
+        Raises:
+            InvalidState: The workflow has no task that can be retried.
+            NotFound: The workflow is no longer retained.
+        """
         return run(self.app, self._retrying(delay))
 
     async def aretry(self, *, delay: float = 0) -> str:
+        """Resume a failed or cancelled workflow from a coroutine. See ``retry``."""
         return await arun(self.app, self._retrying(delay))
 
     def _retrying(self, delay: float) -> Requests[str]:
@@ -96,7 +122,14 @@ class WorkflowHandle(TaskHandle[R]):
         return info.state
 
     def result(self, timeout: float | None = None) -> R:
-        """What the last step returned. Raises the error of the step that failed, as the handle of that one does."""
+        """Wait for the workflow to finish, and return the result of its last task.
+
+        If an earlier task did not complete, this method raises that task's error. ``TaskHandle.result`` lists the
+        exceptions.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. By default, there is no limit.
+        """
         return super().result(timeout)
 
     def result_here(self, timeout: float | None) -> R:
@@ -128,7 +161,11 @@ class WorkflowHandle(TaskHandle[R]):
 
 
 class GroupHandle(WorkflowHandle[list[T]]):
-    """A group that was submitted. Its id is that of the group: ``tq status``, ``explain`` and others take it."""
+    """A reference to a submitted group.
+
+    Its ``id`` is the group's ID, which you can pass to ``App.group`` and to commands such as ``tq status`` and
+    ``tq explain``.
+    """
 
     __slots__ = ("_failed", "returns")
 
@@ -153,7 +190,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
     @property
     def failed(self) -> str:
-        """What becomes of failed members; see ``group``."""
+        """How ``results`` treats failed members by default: ``"stop"``, ``"skip"`` or ``"keep"``. See ``tq.group``."""
         return self._failed
 
     @overload
@@ -163,15 +200,20 @@ class GroupHandle(WorkflowHandle[list[T]]):
     def results(self, timeout: float | None = None, *, failed: Literal["keep"]) -> list[T | RemoteError]: ...
 
     def results(self, timeout: float | None = None, *, failed: str | None = None) -> Any:
-        """What the members returned, in the order of the calls. Waits until all
-        have ended, at most ``timeout`` seconds.
+        """Wait for all members to finish, and return their results in the order of the calls.
 
-        failed: what becomes of failed members, as of ``group``, which is asked unless this says it.
+        Args:
+            timeout: The maximum time to wait, in seconds. By default, there is no limit.
+            failed: How to treat members that did not complete. ``"stop"`` raises the first one's error, ``"skip"``
+                omits them, and ``"keep"`` returns a ``RemoteError`` for each. Defaults to the value passed to
+                ``group``.
 
         Raises:
-            TaskFailed, TaskCancelled, TaskExpired: a member did not complete: the error
-                of the first; unless the group says other.
-            WaitTimeout: not all have ended; they go on.
+            TaskFailed: With ``"stop"``, a member failed permanently.
+            TaskCancelled: With ``"stop"``, a member or the group was cancelled.
+            TaskExpired: With ``"stop"``, a member did not start in time.
+            WaitTimeout: Some members did not finish within ``timeout``. They are not cancelled.
+            NotFound: The group or a member's result is no longer retained.
         """
         return self._judging(failed).result(timeout)
 
@@ -184,6 +226,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
     async def aresults(self, timeout: float | None = None, *, failed: Literal["keep"]) -> list[T | RemoteError]: ...
 
     async def aresults(self, timeout: float | None = None, *, failed: str | None = None) -> Any:
+        """Wait for the members' results from a coroutine. See ``results``."""
         return await self._judging(failed).aresult(timeout)
 
     def _judging(self, failed: str | None) -> GroupHandle[T]:
@@ -193,19 +236,30 @@ class GroupHandle(WorkflowHandle[list[T]]):
         return GroupHandle(self.app, self._submitted, self._decode, self.steps, self._rescues, failed)
 
     def progress(self) -> GroupInfo:
-        """How many members are in which state."""
+        """Fetch a ``GroupInfo`` with the number of members in each state."""
         return self.app.client.group(self.id)
 
     async def aprogress(self) -> GroupInfo:
+        """Fetch the number of members in each state from a coroutine. See ``progress``."""
         info: GroupInfo = await self.app.ask("group", self.id)
         return info
 
     def retry_failed(self, *, delay: float = 0) -> str:
-        """Run the members again that ended and did not complete; what was skipped because of them comes
-        back. Raises InvalidState: there are none."""
+        """Retry the members that finished without completing, and restore the tasks that were skipped as a result.
+
+        Args:
+            delay: How many seconds to wait before the members may start.
+
+        Returns:
+            The group's new state.
+
+        Raises:
+            InvalidState: No member can be retried.
+        """
         return self.retry(delay=delay)
 
     async def aretry_failed(self, *, delay: float = 0) -> str:
+        """Retry the members that did not complete, from a coroutine. See ``retry_failed``."""
         return await self.aretry(delay=delay)
 
     def _finding(self, timeout: float | None) -> Requests[list[T]]:
@@ -248,7 +302,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
                 return values
 
     def blaming_member(self, group: str | None = None) -> Requests[None]:
-        """Raises the error of the first one that has failed. group: one in this one; None: this one."""
+        """Raise the error of the first failed member of this group, or of the nested group with the ID ``group``."""
         cursor = None
         while True:
             page: Page = yield Request("group_members", group or self.id, limit=PAGE, cursor=cursor)

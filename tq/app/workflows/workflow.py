@@ -1,14 +1,11 @@
-"""Several tasks as one piece of work: each begins when the one before has ended, and gets its result.
+"""Workflows: chains and groups of tasks that pass their results to each other.
 
-    fetch.task(url).then(parse).then(store, table="pages").submit().result()
-    group(count.task(path) for path in paths).then(total).submit().result()
+``task.task(...)`` prepares a call. ``then``, ``on_failure`` and ``group`` combine calls into new workflows and never
+modify their inputs. The whole workflow is sent to the broker, which starts each task and passes it the results that it
+needs, so the submitting program can exit.
 
-Theory. ``task.task(...)`` is a call that is not submitted yet; ``then``, ``on_failure`` and ``group`` make more of it,
-and change nothing. It goes to the broker as a whole, which decides from then on what runs, and hands each step the
-results that it takes: nobody waits in between, and this program may end.
-
-A step is typed by the result before it, so type checkers refuse one that does not fit;
-``fitting.py`` looks again when it is made.
+Type checkers verify that each task accepts the previous result. ``tq.app.values.fitting`` repeats that check when the
+workflow is built.
 """
 
 from __future__ import annotations
@@ -63,13 +60,24 @@ EMPTY: Final = "a group that follows a step has at least one call: what comes ne
 
 
 class Step(Protocol[R_contra, P, R_co]):
-    """A task whose first parameter takes this."""
+    """A task whose first parameter accepts the previous task's result."""
 
     def task(self, result: R_contra, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]: ...
 
 
 class Workflow(Generic[R_co]):
-    """Tasks that are not submitted yet; ``R_co`` is what the last one returns. Made by ``task.task(...)``."""
+    """One or more task calls that have not been submitted yet.
+
+    Create a workflow with ``task.task(...)``, extend it with ``then``, and start it with ``submit``. Awaiting a
+    workflow submits it and returns the result of its last task. Workflows are immutable: ``then``, ``on_failure`` and
+    ``options`` return new ones.
+
+    Example:
+        ```python
+        handle = add.task(2, 2).then(add, 4).submit()
+        assert handle.result(timeout=60) == 8
+        ```
+    """
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
@@ -79,7 +87,7 @@ class Workflow(Generic[R_co]):
 
     @property
     def last(self) -> int:
-        """Number of the node whose result is the workflow's."""
+        """The index of the node that produces the workflow's result."""
         return next(number for number in reversed(range(len(self.nodes))) if self.nodes[number].role is Role.STEP)
 
     @overload
@@ -95,17 +103,25 @@ class Workflow(Generic[R_co]):
     def then(self, step: BoundTask[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
 
     def then(self, step: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Go on with a task when the last one has completed. Its first free parameter gets that one's result.
+        """Return a workflow that runs another task after this workflow completes.
 
-            add.task(2, 2).then(add, 4).then(add.options(delay=60), 5)
+        The previous result is passed to the first parameter that is not given by keyword. Positional arguments fill the
+        parameters after it.
 
         Args:
-            step: a task, with the rest of its arguments; or a call that has all of
-                them, or a group, which takes no result.
-            result_to: name of the parameter that gets the result instead.
+            step: The task to run next. It can also be a prepared call (``task.task(...)``) or a group, which does not
+                receive the previous result.
+            *args: The task's other positional arguments.
+            **kwargs: The task's other keyword arguments. The special keyword ``result_to`` names the parameter that
+                receives the previous result.
 
         Raises:
-            InvalidRequest: the arguments do not fit, or the result does not.
+            InvalidRequest: The arguments or the previous result's type do not match the task's signature.
+
+        Example:
+            ```python
+            add.task(2, 2).then(add, 4).then(add.options(delay=60), 5).submit()
+            ```
         """
         result_to = kwargs.pop("result_to", None)
         if isinstance(step, Workflow):
@@ -134,10 +150,18 @@ class Workflow(Generic[R_co]):
         return Workflow((*self.nodes, Node(task, args, kwargs, (self.last, on), to)))
 
     def on_failure(self, step: BoundTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]:
-        """Run a task if the last one fails, or a step before it does. Its handler
-        finds the error in ``current().parents``.
+        """Return a workflow that runs an error handler if any of the tasks added so far fails.
 
-        It is no step: what follows goes on from the last one, and the result of the workflow is that one's.
+        The error handler finds the error in ``current().parents``. It is not part of the chain: a later ``then``
+        continues from the preceding task, and the error handler does not change the workflow's result.
+
+        Args:
+            step: The task to run on failure.
+            *args: The error handler's positional arguments.
+            **kwargs: The error handler's keyword arguments.
+
+        Raises:
+            InvalidRequest: ``step`` is not a task, or the arguments do not match its signature.
         """
         task = _task_of(step, "on_failure()")
         task.definition.encode_call(args, kwargs)
@@ -145,7 +169,15 @@ class Workflow(Generic[R_co]):
         return type(self)((*self.nodes, rescue))
 
     def options(self, **changes: Unpack[Options]) -> Workflow[R_co]:
-        """The same with other options for the last step."""
+        """Return a copy of the workflow with different options for its last task.
+
+        Args:
+            **changes: The options to override. See ``Options``.
+
+        Raises:
+            InvalidRequest: The workflow ends in a group. Set the options on the group's members instead.
+            TypeError: An option name is unknown.
+        """
         at = self.last
         last = self.nodes[at]
         if isinstance(last, Gathered):
@@ -155,16 +187,28 @@ class Workflow(Generic[R_co]):
         )
 
     def __await__(self) -> Generator[Any, None, R_co]:
-        """Submit it and wait for its result: ``await add.task(2, 2)``. See ``aresult``."""
+        """Submit the workflow and wait for its result, as in ``await add.task(2, 2)``. See ``aresult``."""
         return self.aresult().__await__()
 
     async def aresult(self, timeout: float | None = None) -> R_co:
-        """Submit it and wait for its result, at most ``timeout`` seconds. In a task the function takes no slot while it
-        waits for long, and a later run of it submits nothing again.
+        """Submit the workflow and wait for its result, from a coroutine.
+
+        Inside a task, this is a durable wait. A long wait suspends the calling task and frees its worker slot, and a
+        replay does not submit the workflow again. This method also raises the exceptions of ``submit``.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. By default, there is no limit.
+
+        Returns:
+            The result of the workflow's last task.
 
         Raises:
-            TaskFailed, TaskCancelled, TaskExpired, TaskSkipped: it did not complete. WaitTimeout: it goes on.
-            InvalidState: within a step. What ``submit`` raises.
+            TaskFailed: A task failed permanently.
+            TaskCancelled: A task was cancelled.
+            TaskExpired: A task did not start in time, or a promise was not completed in time.
+            TaskSkipped: A task did not run because a dependency was not met.
+            WaitTimeout: The workflow did not finish within ``timeout``. It is not cancelled.
+            InvalidState: The method was called inside a ``@step`` function.
         """
         from tq.app.steps.awaiting import aresult
 
@@ -172,19 +216,32 @@ class Workflow(Generic[R_co]):
         return result
 
     def result(self, timeout: float | None = None) -> R_co:
-        """``aresult`` in a ``def``."""
+        """Submit the workflow and wait up to ``timeout`` seconds for its result.
+
+        This is the form of ``aresult`` for ``def`` functions, with the same result and exceptions.
+        """
         from tq.app.steps.awaiting import result
 
         found: R_co = result(self, timeout)
         return found
 
     def submit(self) -> WorkflowHandle[R_co]:
-        """Submit it; up to 1,000 tasks as a whole, or not at all. Of more, what is in is cancelled if the rest fails;
-        in a function with steps it stays, and the next run submits the rest.
+        """Submit the workflow without waiting for it to finish.
+
+        A workflow of up to 1,000 tasks is submitted atomically. A larger one takes several requests. If one of them
+        fails, the tasks that were already submitted are cancelled. In a durable task they are kept instead, and the
+        next attempt submits the rest.
+
+        Returns:
+            A ``WorkflowHandle``, or a ``GroupHandle`` if the workflow ends in a group.
 
         Raises:
-            InvalidRequest, PayloadTooLarge, Conflict, QueueFull: a task is refused; it is named.
-            Backpressure, BrokerUnavailable: about the broker.
+            InvalidRequest: A task has an invalid argument or option.
+            PayloadTooLarge: A task's serialized arguments exceed the size limit.
+            Conflict: An ID or idempotency key already belongs to a task with different content.
+            QueueFull: A queue has reached its maximum length.
+            Backpressure: The broker is overloaded.
+            BrokerUnavailable: No broker responded in time.
         """
         from tq.app.steps.submits import submit
 
@@ -192,14 +249,14 @@ class Workflow(Generic[R_co]):
         return handle
 
     async def asubmit(self) -> WorkflowHandle[R_co]:
-        """``submit`` from a coroutine, on trio or asyncio."""
+        """Submit the workflow from a trio or asyncio coroutine. See ``submit``."""
         from tq.app.steps.submits import asubmit
 
         handle: WorkflowHandle[R_co] = await asubmit(self)
         return handle
 
     def submit_by(self, task: Running) -> WorkflowHandle[R_co]:
-        """``submit``, into the group that a running task is in: what ``current().group.submit`` does."""
+        """Submit the workflow into a running task's group. This implements ``current().group.submit``."""
         from tq.app.steps.submits import submit
 
         handle: WorkflowHandle[R_co] = submit(self, task)
@@ -214,7 +271,7 @@ class Workflow(Generic[R_co]):
     def submit_as(
         self, ids: list[str], by: Running | None, keys: list[bytes] | None = None, is_in: IsIn | None = None
     ) -> WorkflowHandle[R_co]:
-        """``submit``, with these ids. by, keys, is_in: see ``submitting``."""
+        """Submit the workflow with the given task IDs. See ``submitting`` for the other arguments."""
         return self._handle(run(self.app, submitting(self.nodes, ids, by, keys=keys, is_in=is_in)))
 
     async def asubmit_as(
@@ -223,28 +280,28 @@ class Workflow(Generic[R_co]):
         return self._handle(await arun(self.app, submitting(self.nodes, ids, by, keys=keys, is_in=is_in)))
 
     def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
-        """Of one that was submitted so."""
+        """Return a handle for this workflow, which was already submitted with the given task IDs."""
         return self._handle([Submitted(to_bytes("id", id), "", None) for id in ids])
 
     @property
     def name(self) -> str:
-        """Of what it comes to."""
+        """The name of the task or group that produces the workflow's result."""
         return self.nodes[self.last].name
 
     @property
     def has_own_id(self) -> bool:
-        """The user has named it, and it may be there for others, too."""
+        """Whether the last task has an explicit ``id`` option, in which case other callers may share that task."""
         last = self.nodes[self.last]
         return isinstance(last, Node) and last.task.chosen.get("id") is not None
 
     @property
     def is_empty(self) -> bool:
-        """A group without calls, and nothing that follows."""
+        """Whether the workflow contains no tasks, as with an empty group that has no ``then``."""
         return not any(isinstance(node, Node) for node in self.nodes)
 
     @property
     def app(self) -> App:
-        """Whose client it uses."""
+        """The app through which the workflow is submitted."""
         for node in self.nodes:
             if isinstance(node, Node):
                 return node.task.app
@@ -276,7 +333,10 @@ class Workflow(Generic[R_co]):
 
 
 class Group(Workflow[list[T]]):
-    """Calls that run side by side, or will. Made by ``group``."""
+    """A workflow whose member tasks run concurrently. Its result is the list of their results.
+
+    Create a group with ``group()``.
+    """
 
     @overload
     def then(self, step: Group[S], /) -> Group[S]: ...
@@ -303,18 +363,22 @@ class Group(Workflow[list[T]]):
     def then(self, step: BoundTask[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
 
     def then(self, step: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Go on when all have ended, with the list of their results, in the order of the calls; or with the set or
-        tuple that the parameter is declared as.
+        """Return a workflow that runs another task with the group's results, after all members have finished.
 
-        One that is declared as ``Iterable[T]``, or in an ``async def`` as ``AsyncIterable[T]``, gets them page by page,
-        so that they need not fit into memory.
+        The task receives a list in the order of the calls, or a set or tuple if its parameter is declared as one. To
+        read results that do not fit into memory page by page, declare the parameter as ``Iterable[T]``, or as
+        ``AsyncIterable[T]`` in an ``async def`` function.
+
+        The arguments and exceptions are those of ``Workflow.then``.
         """
         return super().then(step, *args, **kwargs)
 
     def submit(self) -> GroupHandle[T]:
+        """Submit the group without waiting, and return a ``GroupHandle``. See ``Workflow.submit`` for exceptions."""
         return super().submit()  # type: ignore[return-value]
 
     async def asubmit(self) -> GroupHandle[T]:
+        """Submit the group from a trio or asyncio coroutine, and return a ``GroupHandle``."""
         return await super().asubmit()  # type: ignore[return-value]
 
     def submit_by(self, task: Running) -> GroupHandle[T]:
@@ -335,17 +399,26 @@ def group(calls: Iterable[Workflow[T]], *, name: str = "group", failed: Literal[
 
 
 def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failed = "stop") -> Group[Any]:
-    """Calls that run side by side: ``group(count.task(path) for path in paths)``, up to a million.
+    """Combine task calls into a group that runs them concurrently and collects their results.
 
     Args:
-        calls: calls that are not submitted yet, ``task.task(...)``; workflows, too, each of which counts as one.
-        name: for people.
-        failed: if members fail, what follows does not run (``"stop"``), and ``results()`` raises the
-            error of the first; or their results are left out (``"skip"``); or their errors,
-            ``tq.RemoteError``, stand among the results (``"keep"``).
+        calls: Up to one million calls prepared with ``task.task(...)``. A chain or another group counts as one member.
+        name: A human-readable name for the group.
+        failed: How to treat members that do not complete. With ``"stop"`` (the default), the task after the group does
+            not run, and ``results()`` raises the first member's error. ``"skip"`` omits those members from the results.
+            ``"keep"`` puts a ``RemoteError`` in place of each missing result.
+
+    Returns:
+        A ``Group`` that has not been submitted yet. Submit it, await it, or extend it with ``then``.
 
     Raises:
-        InvalidRequest: one of them is no such call.
+        InvalidRequest: An item is not a prepared call, or ``failed`` has an unknown value.
+
+    Example:
+        ```python
+        handle = group(add.task(n, n) for n in range(3)).submit()
+        assert handle.results(timeout=60) == [0, 2, 4]
+        ```
     """
     check_failed(failed)
     return spread((), calls, name, failed)
