@@ -1,9 +1,8 @@
-"""A distributed task queue with durable execution and a built-in, highly available broker.
+"""tq is a distributed task queue with durable execution and a built-in, highly available broker.
 
-Start with ``App`` to declare and submit tasks, and with ``step`` to make them durable. ``Client`` is the lower-level
-interface to the cluster.
+Start with ``App`` to define and submit tasks, or with ``Client`` to manage tasks, queues and the cluster.
 
-Public names are imported on first use, so that a broker does not load the client and ``tq --help`` starts quickly.
+The public names are imported on first use, so that a broker does not load the client and ``tq --help`` starts quickly.
 """
 
 from __future__ import annotations

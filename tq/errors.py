@@ -1,8 +1,8 @@
-"""Every error a user can meet: its code, whether a retry can help, and whose fault it is.
+"""tq's exceptions, each with a stable code, a retry hint and the party at fault.
 
-Codes are part of the protocol and never change their meaning. An error travels as
-``[code, message, retryable, retry_after_ms, leader, fault, detail]`` (see docs/protocol.md) and
-comes out of the client as the class registered here for its code.
+Codes are part of the protocol and never change their meaning. An error is serialized as
+``[code, message, retryable, retry_after_ms, leader, fault, detail]`` (see docs/protocol.md), and the client raises the
+class that is registered here for its code.
 """
 
 from __future__ import annotations
@@ -23,16 +23,19 @@ ERRORS: dict[str, type[TqError]] = {}
 
 
 class TqError(Exception):
-    """Base of every error of tq.
+    """The base class of tq's errors.
 
     Attributes:
-        code: stable, upper case, the same on the wire, in JSON and in Python.
-        status: what HTTP calls it.
-        retryable: the same request may succeed later, unchanged.
-        fault: who has to act: the caller, the broker's operator, or nobody (the cluster is busy with itself).
-        retry_after: seconds to wait before a retry, or None.
-        leader: client address of the node to ask instead, or None.
-        detail: facts a program can use (field, value, bound ...); never needed to understand the message.
+        message: The human-readable description, with any API key secrets masked.
+        code: A stable, uppercase identifier such as ``NOT_FOUND``. It is the same in Python, in JSON and on the wire.
+        status: The corresponding HTTP status code.
+        retryable: Whether the same request may succeed if you repeat it later.
+        fault: Who needs to act: ``"caller"``, ``"broker"`` (its operator) or ``"cluster"`` (a temporary condition such
+            as a leader election).
+        retry_after: The suggested number of seconds to wait before retrying, or None.
+        leader: The client address of the node to contact instead, or None.
+        detail: Machine-readable details, such as ``field``, ``value`` and ``bound``. The message is complete without
+            them.
     """
 
     code: ClassVar[str] = "INTERNAL"
@@ -63,13 +66,13 @@ class TqError(Exception):
 
 
 class InternalError(TqError):
-    """A bug or a broken invariant at the broker; its log says more."""
+    """The broker encountered a bug or a broken invariant. Its log has the details."""
 
     code = "INTERNAL"
 
 
 class ProtocolError(TqError):
-    """The peer sent bytes that are not our protocol; the connection is closed."""
+    """The peer sent data that violates tq's wire protocol, so the connection is closed."""
 
     code = "PROTOCOL"
     status = 400
@@ -77,7 +80,10 @@ class ProtocolError(TqError):
 
 
 class InvalidRequest(TqError):
-    """A field has a value that is out of bounds or of the wrong kind; ``detail`` has field, value and bound."""
+    """An argument or field has the wrong type or is out of range.
+
+    ``detail`` usually contains the ``field``, its ``value`` and the violated constraint (``bound``).
+    """
 
     code = "INVALID"
     status = 400
@@ -85,7 +91,7 @@ class InvalidRequest(TqError):
 
     @classmethod
     def of(cls, field: str, value: object, bound: str) -> InvalidRequest:
-        """Name the field, what it was (shortened to 80 characters) and what it may be."""
+        """Build an error from a field name, its value (truncated to 80 characters) and the violated constraint."""
         shown = _shown(value)
         return cls(f"{field} is {shown}: {bound}", detail={"field": field, "value": shown, "bound": bound})
 
@@ -95,7 +101,7 @@ _REPR.maxother = maxsize
 
 
 def _shown(value: object) -> str:
-    """As Python writes it, shortened; also what Python cannot write."""
+    """Return a truncated ``repr`` of the value, or a placeholder if ``repr`` fails."""
     if isinstance(value, str):
         value = masked(value)
     if isinstance(value, (str, bytes)):
@@ -109,7 +115,7 @@ def _shown(value: object) -> str:
 
 
 def check_leak(text: str) -> None:
-    """Raises InvalidRequest: somebody names something by the secret of a key."""
+    """Raise ``InvalidRequest`` if ``text``, which is about to be used as a name, contains an API key's secret."""
     id = key_in(text)
     if id is not None:
         raise InvalidRequest(
@@ -120,7 +126,7 @@ def check_leak(text: str) -> None:
 
 
 class Unsupported(TqError):
-    """The broker does not know this message, field or feature (yet)."""
+    """The broker does not support this request, field or feature, usually because a node runs an older version."""
 
     code = "UNSUPPORTED"
     status = 501
@@ -128,7 +134,7 @@ class Unsupported(TqError):
 
 
 class PayloadTooLarge(TqError):
-    """A payload, result or frame is above its bound."""
+    """A payload, result or request exceeds its size limit. Payloads and results are limited to 10 MiB."""
 
     code = "TOO_LARGE"
     status = 413
@@ -136,13 +142,13 @@ class PayloadTooLarge(TqError):
 
     @classmethod
     def of(cls, field: str, size: int, bound: int, what: str = "") -> PayloadTooLarge:
-        """what: has that size; the field unless given."""
+        """Build an error for a ``size`` above ``bound``. ``what`` replaces the field name in the message."""
         text = f"{what or f'the {field}'} has {size:,} bytes: at most {bound:,}; store it elsewhere and send its name"
         return cls(text, detail={"field": field, "value": size, "bound": bound})
 
 
 class NotFound(TqError):
-    """No such task, session or queue; ``detail["purged"]`` is true where a tombstone is left."""
+    """The task or other requested object does not exist. ``detail["purged"]`` is true for a recently purged task."""
 
     code = "NOT_FOUND"
     status = 404
@@ -150,7 +156,11 @@ class NotFound(TqError):
 
 
 class Conflict(TqError):
-    """The id or the idempotency key is taken by a task with other content."""
+    """The request conflicts with existing data.
+
+    For example, the task ID or idempotency key belongs to a task with different content, or a promise already has a
+    different result.
+    """
 
     code = "CONFLICT"
     status = 409
@@ -158,7 +168,7 @@ class Conflict(TqError):
 
 
 class InvalidState(TqError):
-    """The task is in a state in which this cannot be done."""
+    """The operation is not allowed in the current state, for example retrying a task that is still running."""
 
     code = "INVALID_STATE"
     status = 409
@@ -166,7 +176,7 @@ class InvalidState(TqError):
 
 
 class StaleFence(TqError):
-    """The outcome belongs to a grant that is no longer current; it was dropped."""
+    """A worker's report was discarded because its attempt no longer holds the task (its fencing token is stale)."""
 
     code = "STALE"
     status = 409
@@ -174,7 +184,7 @@ class StaleFence(TqError):
 
 
 class SessionLost(TqError):
-    """The worker session has ended at the cluster; open a new one."""
+    """The cluster has ended the worker session, for example after missed heartbeats. Open a new session."""
 
     code = "SESSION_LOST"
     status = 404
@@ -182,7 +192,7 @@ class SessionLost(TqError):
 
 
 class NotDone(TqError):
-    """An item that was fine, in an atomic batch that was refused because of another."""
+    """This item was not submitted because another item in the same atomic batch was rejected."""
 
     code = "NOT_DONE"
     status = 409
@@ -190,8 +200,11 @@ class NotDone(TqError):
 
 
 class BatchRefused(TqError):
-    """An atomic batch was refused as a whole, or ``submit_many`` of a task in part;
-    ``items`` has the outcome of each."""
+    """An atomic batch was rejected entirely, or some calls in ``Task.submit_many`` were rejected.
+
+    Attributes:
+        items: The outcome for each item in the batch, in order.
+    """
 
     code = "BATCH_REFUSED"
     status = 409
@@ -203,7 +216,7 @@ class BatchRefused(TqError):
 
 
 class Unauthenticated(TqError):
-    """The brokers need a key, and got none that is valid."""
+    """The brokers require an API key, and the client's key is missing, invalid, expired or revoked."""
 
     code = "UNAUTHENTICATED"
     status = 401
@@ -211,7 +224,7 @@ class Unauthenticated(TqError):
 
 
 class PermissionDenied(TqError):
-    """The key does not allow this."""
+    """The API key does not have permission for this operation or queue."""
 
     code = "PERMISSION_DENIED"
     status = 403
@@ -219,7 +232,7 @@ class PermissionDenied(TqError):
 
 
 class WrongHost(TqError):
-    """The request is for another server, or comes from a page that wants to be taken for ours."""
+    """The HTTP request names a host that this server does not serve, which can indicate DNS rebinding."""
 
     code = "WRONG_HOST"
     status = 421
@@ -227,7 +240,7 @@ class WrongHost(TqError):
 
 
 class Backpressure(TqError):
-    """A bound of the broker is reached; nothing was taken. Try again after ``retry_after``."""
+    """The broker has reached a capacity limit and did not accept the request. Retry after ``retry_after`` seconds."""
 
     code = "BACKPRESSURE"
     status = 503
@@ -235,27 +248,27 @@ class Backpressure(TqError):
 
 
 class QueueFull(Backpressure):
-    """The queue has its maximum length."""
+    """The task was not accepted because its queue has reached ``max_length``. Retry later, or raise the limit."""
 
     code = "QUEUE_FULL"
     status = 429
 
 
 class DiskFull(Backpressure):
-    """Below the free-disk watermark: submissions are refused, all that frees space goes on."""
+    """The broker is low on disk space and is rejecting submissions. Operations that free space still work."""
 
     code = "DISK_FULL"
 
 
 class RateLimited(Backpressure):
-    """More than the rate of the key allows; nothing was done. Try again after ``retry_after``."""
+    """The request was rejected because it exceeds the API key's rate limit. Retry after ``retry_after`` seconds."""
 
     code = "RATE_LIMITED"
     status = 429
 
 
 class NotLeader(TqError):
-    """This node cannot answer that; ``leader`` says who can, if anyone is known."""
+    """The request needs the leader, and this node is not the leader. ``leader`` has its address, if known."""
 
     code = "NOT_LEADER"
     status = 503
@@ -264,7 +277,10 @@ class NotLeader(TqError):
 
 
 class BrokerUnavailable(TqError):
-    """No broker could be reached, or none answered in time: whether the request was done is unknown."""
+    """No broker could be reached, or none responded in time. The request may or may not have been applied.
+
+    It is safe to repeat a submission with the same task ID or idempotency key.
+    """
 
     code = "UNAVAILABLE"
     status = 503
@@ -273,7 +289,7 @@ class BrokerUnavailable(TqError):
 
 
 class WaitTimeout(TqError):
-    """The task has not ended within the time given; it goes on."""
+    """The task or bulk operation did not finish within the time that you waited. It has not been cancelled."""
 
     code = "WAIT_TIMEOUT"
     status = 409
@@ -282,13 +298,16 @@ class WaitTimeout(TqError):
 
 
 class RemoteError(Exception):
-    """Why a task did not complete: the error of its last attempt, as its worker saw it. Of one that ended without its
-    handler, what happened instead. Equal to another one that says the same.
+    """The error that prevented a task from completing, as its worker reported it for the last attempt.
+
+    It is available as the ``remote`` attribute of ``TaskFailed`` and the related errors. If the task ended without an
+    exception from its handler, this describes what happened instead. Instances with equal attributes compare equal.
 
     Attributes:
-        type: name of its class, with its module; or ``WorkerLost``, ``DeadlinePassed``, ``TaskExpired``,
-            ``TaskCancelled``, ``TaskSkipped``.
-        message, traceback: as texts.
+        type: The exception's class name, including its module. It can also be ``WorkerLost``, ``DeadlinePassed``,
+            ``TaskExpired``, ``TaskCancelled`` or ``TaskSkipped``.
+        message: The error message.
+        traceback: The worker's formatted traceback.
     """
 
     def __init__(self, type: str, message: str, traceback: str) -> None:
@@ -308,8 +327,14 @@ class RemoteError(Exception):
 
 
 class TaskFailed(TqError):
-    """The task has no result: it is dead. ``str()`` has the error of its last attempt with the traceback of the worker;
-    so has the cause, ``remote``, in parts (a ``tq.RemoteError``)."""
+    """The task has no result because it failed permanently (its state is ``dead``).
+
+    The message includes the error of the last attempt and the worker's traceback.
+
+    Attributes:
+        remote: That error as a ``RemoteError``, with separate ``type``, ``message`` and ``traceback`` attributes. It is
+            also this exception's ``__cause__``.
+    """
 
     code = "TASK_FAILED"
     status = 409
@@ -318,7 +343,7 @@ class TaskFailed(TqError):
 
 
 class TaskCancelled(TqError):
-    """The task has no result: it was cancelled."""
+    """The task has no result because it was cancelled."""
 
     code = "TASK_CANCELLED"
     status = 409
@@ -327,7 +352,7 @@ class TaskCancelled(TqError):
 
 
 class TaskExpired(TqError):
-    """The task has no result: it had not started when its ``expires_in`` was over."""
+    """The task has no result because it did not start within ``expires_in`` seconds."""
 
     code = "TASK_EXPIRED"
     status = 409
@@ -336,7 +361,7 @@ class TaskExpired(TqError):
 
 
 class TaskSkipped(TqError):
-    """The task has no result: what it depends on did not come to pass."""
+    """The task has no result because it was skipped: one of its dependencies did not have the required outcome."""
 
     code = "TASK_SKIPPED"
     status = 409
@@ -345,34 +370,34 @@ class TaskSkipped(TqError):
 
 
 class NotInHandler(TqError):
-    """``current()`` was called where no handler runs."""
+    """A feature that needs a running task, such as ``current()``, was used outside one."""
 
     code = "NOT_IN_HANDLER"
     fault = "caller"
 
 
 class ResourceFailed(TqError):
-    """Something that handlers ask their worker for could not be made; nothing was claimed."""
+    """A worker could not create a resource that its tasks need, such as an injected dependency or a child process."""
 
     code = "RESOURCE_FAILED"
     fault = "caller"
 
 
 class ConfigError(TqError):
-    """The configuration cannot be used; the message names the key and says what to write."""
+    """The configuration is invalid. The message names the setting and explains how to fix it."""
 
     code = "CONFIG"
     fault = "caller"
 
 
 class DataDamaged(TqError):
-    """Stored bytes fail their check: the node does not start, and says file, offset and what to run."""
+    """Stored data is corrupt, so the node cannot start. The message gives the file, offset and recovery command."""
 
     code = "DATA_DAMAGED"
 
 
 class StorageFailed(TqError):
-    """A write or a sync failed (disk full, device error): the node stops before it acknowledges anything."""
+    """A disk write or sync failed, for example on a full disk. The node stops without acknowledging the write."""
 
     code = "STORAGE_FAILED"
 
@@ -381,14 +406,13 @@ ERRORS.setdefault(TqError.code, InternalError)
 
 
 def to_wire(error: TqError) -> list[Any]:
-    """``[code, message, retryable, retry_after_ms | None, leader | None, fault, detail]``."""
+    """Serialize an error as ``[code, message, retryable, retry_after_ms | None, leader | None, fault, detail]``."""
     after_ms = None if error.retry_after is None else round(error.retry_after * 1000)
     return [error.code, error.message, error.retryable, after_ms, error.leader, error.fault, error.detail]
 
 
 def from_wire(fields: list[Any]) -> TqError:
-    """The error a peer sent. A code that this version does not know becomes a plain ``TqError``, which says what the
-    peer said of retries and fault."""
+    """Deserialize an error. An unknown code becomes a plain ``TqError`` with the sender's retry hint and fault."""
     code, message, retryable, after_ms, leader, fault, detail = fields
     after = None if after_ms is None else after_ms / 1000
     cls = ERRORS.get(code)

@@ -1,1 +1,1 @@
-"""The client: ``core`` decides, ``verbs`` and ``session`` know the requests, ``blocking`` is for threads."""
+"""The low-level clients. ``blocking`` and ``asynchronous`` expose the methods of ``verbs`` and ``session``."""

@@ -1,9 +1,9 @@
-"""Tasks that came by Celery's URL, as its users know them.
+"""Decoding of tasks sent through tq's Celery transport, so that they can be displayed in Celery's terms.
 
-The payload of such a task is a message of kombu in JSON, whose headers say what it is and whose body has the arguments
-(``tq/contrib/under_celery/messages.py``); Celery's results are notes (``results.py`` there). Both are read here,
-without Celery, for all who show tasks. Nothing in them is trusted: what is read is bounded, an odd message is a payload
-as any other, and only JSON is read, never pickle.
+The payload of such a task is a kombu message in JSON. Its headers identify the task, and its body holds the arguments
+(``tq/contrib/under_celery/messages.py``). Celery's results are stored as notes (``results.py`` in that package). This
+module reads both without importing Celery. The data is untrusted: reads are limited in size, a malformed message is
+treated as an ordinary payload, and only JSON is decoded, never pickle.
 """
 
 from __future__ import annotations
@@ -36,19 +36,20 @@ _PART: Final = re.compile(r"""'([^\W\d]\w*)': |'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)
 
 @attrs.frozen
 class CeleryTask:
-    """What Celery says of a task that came by its URL.
+    """Celery's metadata for a task that was sent through tq's Celery transport.
 
     Attributes:
-        id: Celery's, the same for all runs of the task.
-        arguments: as one would write the call, shortened as Celery does.
-        retries: how often it had run before this run.
-        state: ``SUCCESS``, ``RETRY`` and so on, of its last run; None: its results are not on tq, or not any more, or
-            this key may not see them.
-        eta: when it was to start, as Celery writes it.
-        parent, root: ids of the task that has sent it, and of the first one.
-        group: id of Celery's group that it is in.
-        chord: (name, id) of what is called when all of its group are done.
-        chain: (name, id) of each that follows in its chain.
+        id: Celery's task ID, which stays the same across Celery retries.
+        arguments: The arguments formatted as in a function call, and truncated as Celery does.
+        retries: How many times Celery ran the task before this run.
+        state: Celery's state for the last run, such as ``SUCCESS`` or ``RETRY``. None if the result is not stored in
+            tq, has expired, or is not visible to this API key.
+        eta: The scheduled start time, in Celery's format.
+        parent: The Celery ID of the task that sent this one.
+        root: The Celery ID of the first task in the workflow.
+        group: The ID of the Celery group that contains the task.
+        chord: The ``(name, id)`` of the callback that runs when the whole group has finished.
+        chain: The ``(name, id)`` of each task that follows in the chain.
     """
 
     id: str
@@ -64,7 +65,7 @@ class CeleryTask:
 
 
 def headers_of(start: bytes) -> dict[str, Any] | None:
-    """start: the first bytes of a payload. None: it is no task of Celery's, or they do not reach."""
+    """Return the Celery headers from the start of a payload, or None if they are absent or incomplete."""
     is_new = start.startswith(HEADERS.encode())
     if not is_new and not start.startswith(BODY):
         return None
@@ -78,7 +79,7 @@ def headers_of(start: bytes) -> dict[str, Any] | None:
 
 
 def read(payload: bytes, id: str) -> CeleryTask | None:
-    """None: it is no task of Celery's. id: in tq."""
+    """Decode the payload of the tq task ``id``. Returns None if it is not a Celery message."""
     headers = headers_of(payload[:READ_BYTES_MAX])
     if headers is None:
         return None

@@ -1,5 +1,7 @@
-"""Schedules: tasks that the cluster submits by time. What is wrong with one is said
-here, in the caller's words and units."""
+"""Client methods and records for schedules, which submit periodic (cron) tasks.
+
+The client validates schedules itself, so that errors use the caller's argument names and units.
+"""
 
 from __future__ import annotations
 
@@ -31,20 +33,25 @@ NOT_IN_TASK: Final = ("id", "not_before", "idempotency_key", "depends_on")
 
 @attrs.frozen
 class CronSpec:
-    """A schedule, and the task that it submits. Times are seconds.
+    """A schedule for a periodic task, for use with ``Client.set_cron_spec``.
 
     Attributes:
-        name: of the schedule.
-        expression: ``"0 3 * * *"``, with seconds ``"0 0 3 * * *"``, ``"@every 90s"``, ``"@hourly"`` … ``"@yearly"``.
-        task: without id, idempotency key, ``not_before`` and ``depends_on``.
-        tz: name of the time zone.
-        start, end: aware datetimes or epoch seconds: the first and the last moment at which it may run.
-        misfire: of runs that were missed, because the cluster was down, the last is made up for (``"once"``), none
-            (``"skip"``) or ``"all"``, up to 100.
-        grace: a run that is later than this is missed.
-        overlap: if the last run has not ended, the new one is left out (``"skip"``), waits for its end (``"queue"``),
-            takes its place (``"cancel"``) or runs beside it (``"allow"``).
-        jitter: each run is late by chance, up to this.
+        name: The schedule's unique name.
+        expression: A cron expression such as ``"0 3 * * *"``, optionally with a leading seconds field
+            (``"0 0 3 * * *"``). You can also use an interval such as ``"@every 90s"``, or ``"@hourly"``, ``"@daily"``,
+            ``"@weekly"``, ``"@monthly"`` or ``"@yearly"``.
+        task: The task to submit for each run. It must not set ``id``, ``idempotency_key``, ``not_before`` or
+            ``depends_on``.
+        tz: The time zone of the expression, such as ``"Europe/Berlin"``. Defaults to UTC.
+        start: The earliest time for a run, as a timezone-aware datetime or a Unix timestamp.
+        end: The latest time for a run, as a timezone-aware datetime or a Unix timestamp.
+        misfire: How to catch up on runs that were missed while the cluster was down. ``"once"`` (the default) submits
+            the latest one, ``"skip"`` submits none, and ``"all"`` submits up to 100. Combine ``"all"`` with
+            ``overlap="allow"``, because the overlap policy applies to these runs too.
+        grace: A run that is more than this many seconds late counts as missed. Defaults to 60.
+        overlap: What to do if the previous run has not finished. ``"skip"`` (the default) omits the new run,
+            ``"queue"`` makes it wait, ``"cancel"`` cancels the previous run, and ``"allow"`` runs both concurrently.
+        jitter: The maximum random delay for each run, in seconds. Defaults to 0.
     """
 
     name: str
@@ -61,18 +68,38 @@ class CronSpec:
 
 @attrs.frozen
 class CronInfo:
-    """A schedule as the cluster has it. Times are epoch seconds, durations seconds.
+    """A schedule's definition and status, as returned by ``Client.get_cron`` and ``Client.crons``.
+
+    Fields that end in ``_at`` are Unix timestamps.
 
     Attributes:
-        by, by_hand: who changed it last, and whether by hand; else it is in the code of an app.
-        workers: how many have it in their code.
-        paused: who paused it, since when and why.
-        next: up to three times to come.
-        last_at, last_id, last_state, last_error: the time of the last run, its task, the state of that; or the code of
-            the error if none could be submitted.
-        runs, skipped, missed: how many were submitted, left out because the last one had not ended, and left out
-            because they were late.
-        task: what it submits.
+        name: The schedule's name.
+        expression: The cron expression or interval.
+        tz: The name of the time zone.
+        type: The type of the task that the schedule submits.
+        queue: The queue that the schedule submits to.
+        by: Who last changed the schedule.
+        by_hand: True if the schedule was set manually, or False if it is defined in an app's code.
+        workers: How many workers define the schedule in their code.
+        created_at: When the schedule was created.
+        changed_at: When the schedule was last changed.
+        paused: Who paused the schedule, when and why. None if it is not paused.
+        next: Up to three upcoming run times, as Unix timestamps.
+        last_at: The time of the last run.
+        last_id: The ID of the last run's task.
+        last_state: The state of the last run's task.
+        last_error: The error code if the last run's task could not be submitted.
+        runs: How many runs were submitted.
+        skipped: How many runs were omitted because the previous run had not finished.
+        missed: How many runs were omitted because they were too late.
+        start_at: The earliest time for a run, or None.
+        end_at: The latest time for a run, or None.
+        misfire: The policy for missed runs. See ``CronSpec``.
+        grace: How many seconds late a run can be before it counts as missed.
+        overlap: The policy for overlapping runs. See ``CronSpec``.
+        jitter: The maximum random delay for each run, in seconds.
+        task: The task that the schedule submits.
+        more: Fields from a newer broker that this client version does not recognize.
     """
 
     name: str
@@ -105,7 +132,10 @@ class CronInfo:
 
     @property
     def fault(self) -> str | None:
-        """Why it does not do what it says. Such a schedule was made by an older version, and runs as it did there."""
+        """A description of why the expression does not run as written, or None if there is no problem.
+
+        Older versions of tq accepted such schedules, and they keep running as they did in those versions.
+        """
         start_ms, end_ms = (None if at is None else round(at * 1000) for at in (self.start_at, self.end_at))
         return cron.fault_of(self.expression, self.tz, start_ms, end_ms)
 
@@ -114,7 +144,14 @@ class CronVerbs(Asking):
     def crons(
         self, *, limit: int | None = None, after: str = "", min_index: int = 0, timeout: float | None = None
     ) -> Verb[list[CronInfo]]:
-        """Schedules by name: all, or up to ``limit`` of those behind the name ``after``."""
+        """Return the schedules, sorted by name.
+
+        Args:
+            limit: The maximum number of schedules. By default, there is no limit.
+            after: Return only schedules whose names sort after this one. Use it for paging.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         after, most, found = text("after", after), None if limit is None else whole("limit", limit, 1), list[CronInfo]()
         end_ms = self.deadline_ms(timeout)
         place: str | None = after
@@ -131,7 +168,16 @@ class CronVerbs(Asking):
         return found
 
     def get_cron(self, name: str, *, min_index: int = 0, timeout: float | None = None) -> Verb[CronInfo]:
-        """One schedule. Raises NotFound."""
+        """Return one schedule, with its last run and upcoming run times.
+
+        Args:
+            name: The schedule's name.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         text("name", name)
         reply = yield from self.ask(lambda rid: m.Crons(rid, name, self.seen(min_index)), m.CronsReply, timeout)
         if not reply.crons:
@@ -156,24 +202,54 @@ class CronVerbs(Asking):
         request_timeout: float | None = None,
         **fields: Unpack[TaskFields],
     ) -> Verb[CronInfo]:
-        """Submit a task on a schedule, as
-        ``set_cron("cleanup", "0 3 * * *", "cleanup", tz="Europe/Berlin")``. One of this name is changed.
+        """Create a schedule that submits a task periodically, or update the schedule with this name.
+
+        Once you set a schedule manually, a definition with the same name in an app's code no longer changes it.
 
         Args:
-            tz, start, end, misfire, grace, overlap, jitter: as of ``CronSpec``.
-            fields: of the task, as of ``submit``.
-            by: who asks; user and host of this process unless given.
-            request_timeout: seconds this call may take.
+            name: The schedule's name.
+            expression: A cron expression such as ``"0 3 * * *"``, an interval such as ``"@every 90s"``, or an alias
+                such as ``"@daily"``.
+            type: The type of the task to submit.
+            payload: The task's payload.
+            tz: The time zone of the expression. Defaults to UTC.
+            start: The earliest time for a run, as a timezone-aware datetime or a Unix timestamp.
+            end: The latest time for a run, as a timezone-aware datetime or a Unix timestamp.
+            misfire: How to catch up on missed runs: ``"once"`` (the default), ``"skip"`` or ``"all"``. See
+                ``CronSpec``.
+            grace: A run that is more than this many seconds late counts as missed. Defaults to 60.
+            overlap: What to do if the previous run has not finished: ``"skip"`` (the default), ``"queue"``,
+                ``"cancel"`` or ``"allow"``. See ``CronSpec``.
+            jitter: The maximum random delay for each run, in seconds. Defaults to 0.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+            **fields: The task's options, as for ``submit``, except ``id``, ``idempotency_key``, ``not_before`` and
+                ``depends_on``.
+
+        Returns:
+            The stored schedule.
 
         Raises:
-            InvalidRequest, PayloadTooLarge: about the schedule or its task.
+            InvalidRequest: The schedule or its task is invalid, or could never run.
+            PayloadTooLarge: The task is larger than 64 KiB.
+
+        Example:
+            ```python
+            client.set_cron("nightly-cleanup", "0 3 * * *", "cleanup", tz="Europe/Berlin")
+            ```
         """
         task = TaskSpec(type, payload, **fields)
         spec = CronSpec(name, expression, task, tz, start, end, misfire, grace, overlap, jitter)
         return self.set_cron_spec(spec, by=by, timeout=request_timeout)
 
     def set_cron_spec(self, spec: CronSpec, *, by: str | None = None, timeout: float | None = None) -> Verb[CronInfo]:
-        """Like ``set_cron``, of a schedule made before."""
+        """Create or update a schedule from a ``CronSpec``. The result and exceptions are the same as for ``set_cron``.
+
+        Args:
+            spec: The schedule.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         if not isinstance(spec, CronSpec):
             raise InvalidRequest.of("spec", spec, "must be a CronSpec")
         plan = plan_of(spec)
@@ -183,26 +259,71 @@ class CronVerbs(Asking):
         return (yield from self._changed(spec.name, "set", {"plan": plan}, by, timeout))
 
     def remove_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[None]:
-        """End a schedule; its tasks stay. One in the code of an app comes back with the next worker that starts. Raises
-        NotFound."""
+        """Delete a schedule. Tasks that it has already submitted are not affected.
+
+        If an app's code defines the schedule, the next worker that starts creates it again.
+
+        Args:
+            name: The schedule's name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         yield from self._set_cron(name, "remove", {}, by, timeout)
 
     def pause_cron(
         self, name: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
     ) -> Verb[CronInfo]:
-        """Do not run it until it is resumed, and make up for nothing then. Raises NotFound."""
+        """Pause a schedule. Runs that fall due while it is paused are skipped.
+
+        Args:
+            name: The schedule's name.
+            reason: A note that is reported in ``CronInfo.paused``.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The updated schedule.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         said = {} if reason is None else {"reason": for_people("reason", reason)}
         return self._changed(name, "pause", said, by, timeout)
 
     def resume_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[CronInfo]:
-        """Run it again from now on. Raises NotFound."""
+        """Resume a paused schedule from its next run time, without catching up on skipped runs.
+
+        Args:
+            name: The schedule's name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The updated schedule.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
         return self._changed(name, "resume", {}, by, timeout)
 
     def run_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[str]:
-        """Submit its task now, whatever else runs. Returns the id of the task.
+        """Submit a schedule's task immediately, even if a previous run has not finished.
+
+        Args:
+            name: The schedule's name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The ID of the new task.
 
         Raises:
-            NotFound: there is no such schedule. QueueFull, InvalidState: its task could not be submitted.
+            NotFound: The schedule does not exist.
+            QueueFull: The task's queue has reached its ``max_length``.
+            InvalidState: The task could not be submitted for another reason.
         """
         id = self.new_id()
         yield from self._set_cron(name, "run", {}, by, timeout, id)
@@ -244,7 +365,7 @@ def cron_specs(crons: Any) -> list[CronSpec]:
 
 
 def plan_of(spec: CronSpec) -> dict[str, Any]:
-    """What is said of a schedule beside its name. Raises InvalidRequest, naming the field."""
+    """Convert a schedule, except its name, to the wire format. Raises ``InvalidRequest`` for an invalid field."""
     task = spec.task
     if not isinstance(task, TaskSpec):
         raise InvalidRequest.of("task", task, "must be a TaskSpec")
@@ -259,8 +380,11 @@ def plan_of(spec: CronSpec) -> dict[str, Any]:
 
 
 def without_sense(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | None:
-    """Why it would not do what it says, though it can be read. Programs that declare such a schedule have run with
-    older versions, so they are warned; who sets one is refused."""
+    """Return an error if a well-formed schedule would not behave as written.
+
+    ``set_cron`` raises this error. Schedules in an app's code only cause a warning, because older versions accepted
+    them.
+    """
     never = never_runs(spec.task)
     if never is not None:
         return InvalidRequest.of(never[0], getattr(spec.task, never[0]), never[1])

@@ -1,5 +1,7 @@
-"""Groups: submit them with their tasks, add to them, look at them. To wait, cancel, retry, purge and explain take their
-ids, too."""
+"""Client methods and records for submitting, extending and inspecting task groups.
+
+``wait``, ``cancel``, ``retry``, ``purge`` and ``explain`` also accept group IDs.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +27,20 @@ PARTS_RESULT = 2
 
 @attrs.frozen
 class GroupSpec:
-    """A group to submit, or one that is there and gets more members.
+    """A new group of tasks, or additional members for an existing group, for use with ``Client.submit_groups``.
+
+    A group finishes when it is closed and all of its members have finished.
 
     Attributes:
-        id: UUID. ``depends_on`` takes it as that of a task.
-        members: ids of tasks and groups of the same submission. Their results are the group's, in this order.
-        name: for people; None: the group is there already.
-        steps: ids of others that the group waits for: those of a chain but the last.
-        open_for: members may be added later, until it is closed; it is given up if for so many seconds none is added
-            while none is live. None: it is closed, and only its own running tasks may add to it.
+        id: The group's UUID. Other tasks can use it in ``depends_on``.
+        members: The IDs of tasks and groups in the same submission. Their results form the group's result, in this
+            order.
+        name: A human-readable name, which a new group requires. None adds the members to an existing group.
+        steps: The IDs of intermediate tasks, such as all but the last task of a chain. The group waits for them, but
+            their results are not part of its result.
+        open_for: Keep the group open for more members until a later submission closes it. The group is abandoned if it
+            has no unfinished members and gets no new ones for this many seconds. The default, None, closes the group,
+            and then only its own running tasks can add members.
     """
 
     id: TaskId
@@ -43,7 +50,7 @@ class GroupSpec:
     open_for: float | None = None
 
     def row(self) -> list[Any]:
-        """As in the request."""
+        """Return the group in the wire format."""
         return [
             to_bytes("groups.id", self.id),
             None if self.name is None else text("groups.name", self.name),
@@ -55,8 +62,12 @@ class GroupSpec:
 
 @attrs.frozen
 class GroupsSubmitted:
-    """What became of each task and each group, in order. A group that was there before is a ``duplicate``, also if it
-    got members."""
+    """The outcome of ``Client.submit_groups``.
+
+    Attributes:
+        tasks: The outcome for each task, in order.
+        groups: The outcome for each group, in order. An existing group is a ``duplicate``, even if it gained members.
+    """
 
     tasks: list[Submitted]
     groups: list[Submitted]
@@ -64,15 +75,23 @@ class GroupsSubmitted:
 
 @attrs.frozen
 class GroupInfo:
-    """A group as the broker knows it. Times are epoch seconds.
+    """A group's state and member counts, as returned by ``Client.group``.
 
     Attributes:
-        state: running | completed | cancelled | dead: some of its members did not complete.
-        reason: of a dead one: members | abandoned.
-        total: members that it has had, without steps. failed: those that ended and did not complete.
-        members: how many are in which state; ``unneeded``: skipped, and no failure.
-        is_open: members may be added. group: the one that it is in. queues: of its tasks.
-        index: the applied index this was read at.
+        id: The group ID.
+        name: The group's human-readable name.
+        state: ``running``, ``completed``, ``cancelled`` or ``dead``.
+        reason: Why the group is dead: ``members`` if some members did not complete, or ``abandoned`` if it was left
+            open.
+        total: How many members have been added, excluding intermediate steps.
+        failed: How many members finished without completing.
+        members: The number of members in each state. ``unneeded`` counts skipped members that are not failures.
+        is_open: Whether members can still be added.
+        group: The ID of the enclosing group, or None.
+        queues: The queues of the group's tasks.
+        created_at: When the group was created, as a Unix timestamp.
+        ended_at: When the group finished, as a Unix timestamp, or None.
+        index: The log index at which the data was read.
     """
 
     id: str
@@ -110,15 +129,32 @@ class GroupVerbs(Submits):
         by: Held | None = None,
         timeout: float | None = None,
     ) -> Verb[GroupsSubmitted]:
-        """Submit tasks and the groups that they are in, all or none: at most 1,000 tasks. A larger group is made in
-        parts: open at first, then some members at a time; the last part closes it. Each part may be sent again.
+        """Atomically submit tasks together with the groups that contain them.
 
-        by: the task that this handler runs, as ``claim`` returned it, or (id, fence): it may add to its own group,
-        closed or not. A GroupSpec with the id of that task means this group.
+        One call accepts at most 1,000 tasks. To build a larger group, create it with ``open_for``, add members in
+        further calls, and omit ``open_for`` in the last call to close it. Each call is safe to repeat.
+
+        Args:
+            specs: The tasks to submit. Each group member needs an explicit ``id``.
+            groups: The groups to create or extend. At least one is required.
+            by: The running task that is adding members, as a ``Grant`` or an ``(id, fence)`` tuple. It can add members
+                to its own group even if the group is closed. A ``GroupSpec`` with that task's ID refers to that group.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The outcome for each task and each group.
 
         Raises:
-            BatchRefused: a task or group is refused; ``items`` tells which.
-            Unsupported: a node of the cluster is too old.
+            BatchRefused: A task or group was rejected, so nothing was submitted. The error's ``items`` has the details.
+            PayloadTooLarge: The tasks are larger than 12 MiB in total.
+            Unsupported: A node in the cluster is too old to support groups.
+
+        Example:
+            ```python
+            group_id, *ids = client.new_ids(4)
+            pages = [TaskSpec("count_words", b"...", id=id) for id in ids]
+            client.submit_groups(pages, [GroupSpec(group_id, ids, name="book")])
+            ```
         """
         tasks = items("specs", specs, "a list of TaskSpec")
         for task in tasks:
@@ -157,10 +193,16 @@ class GroupVerbs(Submits):
         return done
 
     def group(self, id: TaskId, *, min_index: int = 0, timeout: float | None = None) -> Verb[GroupInfo]:
-        """A group as it is now: how many members are in which state.
+        """Return a group's current state and the number of its members in each state.
+
+        Args:
+            id: The group ID.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
-            NotFound: unknown; ``detail["purged"]`` where it once was. InvalidRequest: it is a task.
+            NotFound: The group does not exist. ``detail["purged"]`` is true if it was recently purged.
+            InvalidRequest: The ID belongs to a task.
         """
         raw = to_bytes("id", id)
         reply = yield from self.ask(lambda rid: m.GetTask(rid, raw, 0, self.seen(min_index)), m.GetReply, timeout)
@@ -178,14 +220,21 @@ class GroupVerbs(Submits):
         min_index: int = 0,
         timeout: float | None = None,
     ) -> Verb[Page]:
-        """One page of the members of a group in the order of submission, with their results; give ``cursor`` back for
-        the next. A page may have fewer than ``limit``, if they are large. ``step`` says which have no part in the
-        group's result; a member that is a group has ``members``.
+        """Return one page of a group's members, in submission order.
 
-        parts: sum of 1 payload, 2 result, 4 history.
+        Intermediate members, whose results are not part of the group's result, have ``step`` set. Nested groups have
+        ``members`` set.
+
+        Args:
+            id: The group ID.
+            parts: The optional data to include, as the sum of 1 (payload), 2 (result) and 4 (history). Defaults to 2.
+            limit: The maximum page size, from 1 to 1,000. Defaults to 100. A page of large members can be shorter.
+            cursor: The ``cursor`` of the previous page. Omit it for the first page.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
-            NotFound: unknown, or purged.
+            NotFound: The group does not exist or was purged.
         """
         raw = to_bytes("id", id)
         parts = whole("parts", parts, 0, 7)

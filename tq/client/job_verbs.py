@@ -1,5 +1,7 @@
-"""Jobs of the broker: retry, purge or cancel all tasks of a filter. ``old_jobs.py``
-has what older brokers lack of it."""
+"""Client methods for bulk operations (jobs), which retry, purge or cancel all tasks that match a filter.
+
+``old_jobs.py`` provides fallbacks for older brokers.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +38,30 @@ class JobVerbs(Asking):
         timeout: float | None = None,
         **filter: Unpack[Filters],
     ) -> Verb[Job]:
-        """Retry all ended tasks of a filter, in the background of the broker; returns when it is finished.
+        """Retry all dead, cancelled, expired or skipped tasks that match a filter, and wait until that is done.
 
-        progress is called with the state of the job, now and then. After ``timeout`` seconds WaitTimeout is raised
-        and the job goes on. as_of: leave alone what came later, as a ``dry_run`` has seen it.
+        The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
+
+        Args:
+            limit: The maximum number of tasks to change. By default, there is no limit.
+            delay: Seconds to wait before the retried tasks can start. Defaults to 0.
+            as_of: Exclude tasks that finished after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            progress: A callback that periodically receives the operation's status as a ``Job``.
+            timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The final status, with the number of changed tasks in ``done``.
+
+        Raises:
+            WaitTimeout: The operation did not finish in time. It continues, and ``detail["job"]`` has its ID.
+            InvalidRequest: Filters were passed, but all of them are None.
+
+        Example:
+            ```python
+            job = client.retry_where(queue="mail", state="dead", error="ConnectionError")
+            print(job.done)
+            ```
         """
         return self._run_job("retry", limit, duration_ms("delay", delay), as_of, progress, timeout, filter)
 
@@ -52,7 +74,24 @@ class JobVerbs(Asking):
         timeout: float | None = None,
         **filter: Unpack[Filters],
     ) -> Verb[Job]:
-        """Forget all ended tasks of a filter; as ``retry_where``."""
+        """Permanently delete all finished tasks that match a filter, and wait until that is done.
+
+        The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
+
+        Args:
+            limit: The maximum number of tasks to change. By default, there is no limit.
+            as_of: Exclude tasks that finished after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            progress: A callback that periodically receives the operation's status as a ``Job``.
+            timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The final status, with the number of changed tasks in ``done``.
+
+        Raises:
+            WaitTimeout: The operation did not finish in time. It continues, and ``detail["job"]`` has its ID.
+            InvalidRequest: Filters were passed, but all of them are None.
+        """
         return self._run_job("purge", limit, 0, as_of, progress, timeout, filter)
 
     def cancel_where(
@@ -65,8 +104,25 @@ class JobVerbs(Asking):
         timeout: float | None = None,
         **filter: Unpack[Filters],
     ) -> Verb[Job]:
-        """Cancel all live tasks of a filter, the newest first; as ``retry_where``. Running
-        handlers have ``grace`` seconds to stop (10)."""
+        """Cancel all unfinished tasks that match a filter, newest first, and wait until all have been processed.
+
+        The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
+
+        Args:
+            limit: The maximum number of tasks to change. By default, there is no limit.
+            grace: Seconds that running handlers have to stop before their fencing tokens are revoked. Defaults to 10.
+            as_of: Exclude tasks submitted after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            progress: A callback that periodically receives the operation's status as a ``Job``.
+            timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The final status, with the number of changed tasks in ``done``.
+
+        Raises:
+            WaitTimeout: The operation did not finish in time. It continues, and ``detail["job"]`` has its ID.
+            InvalidRequest: Filters were passed, but all of them are None.
+        """
         grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
         return self._run_job("cancel", limit, grace_ms, as_of, progress, timeout, filter)
 
@@ -78,7 +134,19 @@ class JobVerbs(Asking):
         timeout: float | None = None,
         **filter: Unpack[Filters],
     ) -> Verb[DryRun]:
-        """What ``retry_where``, ``purge_where`` or ``cancel_where`` would do now. It counts for less than a second."""
+        """Preview ``retry_where``, ``purge_where`` or ``cancel_where`` without changing anything.
+
+        The broker stops counting after less than a second. ``DryRun.at_least`` is then true.
+
+        Args:
+            verb: The operation to preview: ``"retry"``, ``"purge"`` or ``"cancel"``.
+            limit: The maximum number of tasks. By default, there is no limit.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The number of tasks that would change, a sample of them, and the ``as_of`` time for the real operation.
+        """
         if text("verb", verb) not in JOB_VERBS:
             raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_VERBS)}")
         asked, most = filter_of(self.clock, filter), _most(limit)
@@ -93,7 +161,12 @@ class JobVerbs(Asking):
         return (yield from old_jobs.count(self, verb, asked, most))
 
     def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Verb[ListOf[Job]]:
-        """Jobs under way, then those that are over, the latest first."""
+        """Return the running bulk operations, followed by the finished ones, newest first.
+
+        Args:
+            limit: The maximum number of operations. Defaults to 100.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         limit = whole("limit", limit, 1)
         found: ListOf[Job] = []
         cursor: bytes | None = None
@@ -109,7 +182,15 @@ class JobVerbs(Asking):
                 return found[:limit]
 
     def get_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
-        """How far a job is, or why it is over. Raises NotFound."""
+        """Return the progress or outcome of a bulk operation.
+
+        Args:
+            id: The operation's ID, from ``Job.operation``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The operation does not exist.
+        """
         raw = to_bytes("id", id)
         reply = yield from self.ask(lambda rid: m.Jobs(rid, raw, None, self.seen()), m.JobsReply, timeout)
         if not reply.jobs:
@@ -117,7 +198,18 @@ class JobVerbs(Asking):
         return records.job(reply.jobs[0])
 
     def stop_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
-        """End a job. What it has done stays. Raises NotFound."""
+        """Stop a bulk operation. The changes that it has already made are not rolled back.
+
+        Args:
+            id: The operation's ID, from ``Job.operation``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The operation's final status.
+
+        Raises:
+            NotFound: The operation does not exist.
+        """
         raw = to_bytes("id", id)
         reply = yield from self.ask(lambda rid: m.StopJob(rid, raw, self.who), m.StopJobReply, timeout)
         return records.job(reply.job)
@@ -134,7 +226,7 @@ class JobVerbs(Asking):
         timeout: float | None,
         filter: Filters,
     ) -> Verb[Job]:
-        """Start it, and look until it is over or ``timeout`` seconds are."""
+        """Start a bulk operation, and poll until it finishes or ``timeout`` seconds have passed."""
         if progress is not None and not callable(progress):
             raise InvalidRequest.of("progress", progress, "must be a function that takes a Job")
         asked, most = filter_of(self.clock, filter), _most(limit)
@@ -180,7 +272,7 @@ class JobVerbs(Asking):
 
 
 def _until_ms(verbs: JobVerbs, end_ms: int | None) -> int:
-    """Of one of its requests."""
+    """Return the deadline for one request of a bulk operation that must finish by ``end_ms``."""
     deadline_ms = verbs.deadline_ms(None)
     return deadline_ms if end_ms is None else min(deadline_ms, end_ms)
 

@@ -1,4 +1,7 @@
-"""Keys of clients, and who changed what. The client makes the secrets; the cluster is given their hashes."""
+"""Client methods and records for API keys and the audit log.
+
+The client generates each secret and registers only its hash with the cluster.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,25 @@ KEEP_DEFAULT: Final = 86_400.0
 
 @attrs.frozen
 class KeyInfo:
-    """A key, as the cluster has it.
+    """An API key's permissions and status.
 
-    queues: patterns that it is bound to; none: all queues. rate: tasks and other requests a second. expires_at,
-    ended_at: when it will end, or did. old_secret_until: when its old secret ends, after a rotation. key: its text, of
-    one that was just made; nobody can look it up again.
+    Times are Unix timestamps.
+
+    Attributes:
+        id: The key's ID, which is not secret.
+        name: The key's human-readable name.
+        permissions: The names of the key's permissions.
+        queues: The queue name patterns that the key is restricted to. Empty means all queues.
+        rate: The limit on submitted tasks and other requests per second on each node, or None.
+        by: Who created the key.
+        created_at: When the key was created.
+        expires_at: When the key expires, or None if it does not.
+        ended_at: When the key expired or was revoked, or None if it is still valid.
+        revoked: Whether the key was revoked.
+        old_secret_until: After a rotation, when the previous secret stops working.
+        used_at: When the key was last used, if known.
+        key: The full secret key. Only ``create_key`` and ``rotate_key`` return it, and you cannot retrieve it later.
+        more: Fields from a newer broker that this client version does not recognize.
     """
 
     id: str
@@ -48,15 +65,20 @@ class KeyInfo:
 
     @property
     def role(self) -> str:
-        """The name of its permissions, or all of them."""
+        """The role that matches the key's permissions, or the comma-separated permissions if no role matches."""
         permissions = named(name for name in self.permissions if name in names_of(named(["admin"])))
         return next((role for role, meant in ROLES.items() if meant == permissions), ",".join(self.permissions))
 
 
 @attrs.frozen
 class Visitor:
-    """Who a client is to its brokers. name: of its key; empty: it has none, and needs
-    none. queues: patterns; none: all queues."""
+    """A client's identity and permissions, as returned by ``Client.who_am_i``.
+
+    Attributes:
+        name: The name of the client's API key. Empty if the client has no key and the brokers do not require one.
+        permissions: The names of the client's permissions.
+        queues: The queue name patterns that the client is restricted to. Empty means all queues.
+    """
 
     name: str
     permissions: tuple[str, ...]
@@ -65,8 +87,17 @@ class Visitor:
 
 @attrs.frozen
 class Change:
-    """Of the audit. by: name of the key. what: as ``queue.set``. outcome: empty, or the
-    code of the error that it ended with."""
+    """An entry in the audit log, as returned by ``Client.audit``.
+
+    Attributes:
+        number: The entry's sequence number.
+        changed_at: When the change was made, as a Unix timestamp.
+        by: The name of the API key that made the change.
+        address: The network address that the request came from.
+        what: The kind of change, such as ``queue.set``.
+        facts: The details of the change.
+        outcome: The error code if the change failed, otherwise an empty string.
+    """
 
     number: int
     changed_at: float
@@ -89,21 +120,28 @@ class KeyVerbs(Asking):
         key: str | None = None,
         timeout: float | None = None,
     ) -> Verb[KeyInfo]:
-        """Make a key, and register it. The same key with the same rights again changes nothing.
+        """Create an API key and register it with the cluster.
+
+        Registering the same ``key`` again with the same permissions has no effect.
 
         Args:
-            name: for people; of one key at a time.
-            role: app, worker, viewer, operator or admin; or the permissions themselves.
-            queues: patterns of those that it is bound to, as ``mail`` or ``mail.*``; none: all.
-            expires_in: seconds after which it ends.
-            rate: submitted tasks and other requests that it may send to a node, a second.
-            key: the text of one that was made before; or ``NAME:SECRET``, where a person chose it.
+            name: A human-readable name, which must be unique among the valid keys.
+            role: ``"app"`` (the default), ``"worker"``, ``"viewer"``, ``"operator"`` or ``"admin"``, or a list of
+                permission names.
+            queues: Restrict the key to queues that match these patterns, such as ``"mail"`` or ``"mail.*"``. Defaults
+                to all queues.
+            expires_in: Seconds until the key expires. By default, it does not expire.
+            rate: The limit on submitted tasks and other requests per second on each node. Defaults to no limit.
+            key: A previously generated key to register, or ``NAME:SECRET`` for a secret that you chose. By default, the
+                client generates a new key.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            The key; its text is in ``key``, and nowhere else.
+            The key's details. Save its ``key`` attribute, because you cannot retrieve the secret later.
 
         Raises:
-            Conflict: another key has the name, or this one has other rights. InvalidState: it has ended.
+            Conflict: Another key has this name, or this key is already registered with different permissions.
+            InvalidState: This key has expired or was revoked.
         """
         chosen = passwords.parse(key) if isinstance(key, str) else None
         if chosen is not None and chosen.name != name:
@@ -122,16 +160,24 @@ class KeyVerbs(Asking):
         return attrs.evolve(found, key=made.text if chosen is None else key)
 
     def who_am_i(self, *, timeout: float | None = None) -> Verb[Visitor]:
-        """What the key of this client may do."""
+        """Return the name, permissions and queue restrictions of this client's API key.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         reply = yield from self.ask(m.WhoAmI, m.WhoAmIReply, timeout)
         return Visitor(reply.name, tuple(reply.permissions), tuple(reply.queues))
 
     def log_in(self, *, timeout: float | None = None) -> Verb[str]:
-        """What can be given as ``api_key`` in place of the key of this client, for
-        12 hours and as long as that is good.
+        """Return a temporary token that you can use as ``api_key`` instead of this client's API key.
+
+        The token is valid for 12 hours, or until the API key expires or is revoked.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
-            InvalidRequest: this client has shown no key.
+            InvalidRequest: This client did not authenticate with an API key.
         """
         reply = yield from self.ask(m.LogIn, m.LogInReply, timeout)
         if reply.login is None:
@@ -139,13 +185,29 @@ class KeyVerbs(Asking):
         return reply.login
 
     def list_keys(self, *, timeout: float | None = None) -> Verb[list[KeyInfo]]:
-        """All keys, the oldest first; those that ended, too, as long as they are remembered."""
+        """Return all API keys, oldest first, including expired and revoked keys that are still on record.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         reply = yield from self.ask(lambda rid: m.Keys(rid, "list"), m.KeysReply, timeout)
         return [_key_info(row) for row in reply.keys]
 
     def revoke_key(self, key: str, *, timeout: float | None = None) -> Verb[KeyInfo]:
-        """End a key now, by its name or id: its connections close, and its workers' tasks go back to their queues. The
-        text of one that has leaked will do, too, and is not sent. Raises NotFound."""
+        """Revoke an API key immediately.
+
+        Connections that use the key are closed, and the tasks held by its workers return to their queues.
+
+        Args:
+            key: The key's name or ID. You can also pass a leaked key itself, in which case only its ID is sent.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The revoked key's details.
+
+        Raises:
+            NotFound: The key does not exist.
+        """
         id = id_of(text("key", key))
         try:
             return (yield from self._change_key("revoke", {"key": id}, timeout))
@@ -160,18 +222,21 @@ class KeyVerbs(Asking):
     def rotate_key(
         self, key: str, *, keep: float = KEEP_DEFAULT, secret: str | None = None, timeout: float | None = None
     ) -> Verb[KeyInfo]:
-        """Give a key another secret.
+        """Replace an API key's secret, keeping its name and permissions.
 
         Args:
-            key: its name or id.
-            keep: seconds for which the old secret stays good. 0: it has leaked; who has shown it is disconnected.
-            secret: the text of the new key, if it was made before.
+            key: The key's name or ID.
+            keep: Seconds for which the old secret remains valid. Defaults to one day. Use 0 after a leak, which also
+                disconnects the clients that use the old secret.
+            secret: The new key, if you generated it beforehand. By default, the client generates it.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            The key; its text is in ``key``, and nowhere else.
+            The key's details. Save its ``key`` attribute, because you cannot retrieve the new secret later.
 
         Raises:
-            NotFound: there is none. InvalidState: it has ended.
+            NotFound: The key does not exist.
+            InvalidState: The key has expired or was revoked.
         """
         key = id_of(text("key", key))
         if secret is None:
@@ -191,12 +256,15 @@ class KeyVerbs(Asking):
         limit: int = 100,
         timeout: float | None = None,
     ) -> Verb[list[Change]]:
-        """Who changed what, the newest first.
+        """Return entries from the audit log of administrative changes, newest first.
 
         Args:
-            by: name of a key.
-            what: a change, as ``queue.set``, or how its name begins: ``queue``.
-            since: epoch seconds.
+            by: Return only changes made with the API key of this name.
+            what: Return only this kind of change, such as ``"queue.set"``, or kinds with this prefix, such as
+                ``"queue"``.
+            since: Return only changes made since this Unix timestamp.
+            limit: The maximum number of entries. Defaults to 100.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         whole("limit", limit, 1)
         wanted: dict[str, Any] = {}
@@ -225,8 +293,12 @@ class KeyVerbs(Asking):
 
 
 def living(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
-    """The one with this id or name; a name is free again when its key has ended. Raises NotFound; InvalidState: the one
-    with this id has ended."""
+    """Return the valid key with this ID or name. The name of an expired or revoked key can be reused.
+
+    Raises:
+        NotFound: No key has this ID, and no valid key has this name.
+        InvalidState: The key with this ID has expired or was revoked.
+    """
     for one in keys:
         if one.ended_at is None and key in (one.id, one.name):
             return one

@@ -1,7 +1,7 @@
-"""What the client gives back: frozen records, times in seconds, ids as text, states as words.
+"""The immutable records that the client returns. Times are in seconds, and IDs and states are strings.
 
-Each is made from the plain values of a reply by its ``of``. The wire may grow fields; those that this version
-does not know stay in ``more``, so that ``tq ... --output json`` shows them all the same.
+Records are built from the plain values of a response, by their ``of`` method or in ``records.py``. Fields that this
+version does not recognize are kept in ``more``, so that ``tq ... --output json`` still shows them.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ Outcome = Literal["applied", "already"]
 
 
 def state_name(state: int | str | None) -> str | None:
-    """The word for a state, as number or word; a number that is not known here stays a number."""
+    """Return the name of a state given as a number or a name. An unknown number is returned as a string."""
     if state is None or isinstance(state, str):
         return state
     return word(STATE_NAMES, state)
 
 
 def word(words: Sequence[str], number: int) -> str:
-    """A number that is not known here stays a number."""
+    """Return ``words[number]``, or the number as a string if it is out of range."""
     return words[number] if number < len(words) else str(number)
 
 
@@ -49,11 +49,15 @@ def error_of(fields: Any) -> TqError | None:
 
 @attrs.frozen(slots=False)
 class Submitted:
-    """What became of one submitted task.
+    """The outcome of submitting one task.
 
-    raw_id: 16 bytes of the id of the task that is there now; for a duplicate by idempotency or unique key, the
-    holder's. outcome: created | duplicate; in a batch also conflict | queue_full | too_large | invalid | not_done |
-    unknown. state: of that task, None where there is none. error: why it was refused.
+    Attributes:
+        raw_id: The task ID as 16 bytes. Use ``id`` for the string form.
+        outcome: ``created``, or ``duplicate`` if the task already existed. In a batch it can also be ``conflict``,
+            ``queue_full``, ``too_large``, ``invalid``, ``not_done`` (not submitted because of another error) or
+            ``unknown`` (the request timed out).
+        state: The task's state at the time of submission, or None if there is no such task.
+        error: The reason why the submission failed, or None if it succeeded.
     """
 
     raw_id: bytes = attrs.field(repr=to_text)
@@ -63,7 +67,7 @@ class Submitted:
 
     @property
     def id(self) -> str:
-        """As text. Made when it is asked for: most of a batch's are not."""
+        """The task ID as a UUID string. For a duplicate, this is the ID of the existing task."""
         return to_text(self.raw_id)
 
     @classmethod
@@ -81,8 +85,13 @@ class Submitted:
 
 @attrs.frozen
 class Changed:
-    """What a cancel, retry or purge led to, for one id: the state after it (of a
-    purged task, its last), or the error."""
+    """The outcome of cancelling, retrying or purging one task in a batch.
+
+    Attributes:
+        id: The task ID.
+        state: The task's state after the change. For a purged task, this is its last state.
+        error: The reason why the change was rejected, or None if it succeeded.
+    """
 
     id: str
     state: str | None
@@ -95,11 +104,29 @@ class Changed:
 
 @attrs.frozen
 class Job:
-    """A retry, purge or cancel by filter; ``operation`` is its id.
+    """The status of a bulk operation, which retries, purges or cancels all tasks that match a filter.
 
-    done: tasks changed so far; matched: tasks looked at and found to match; failed: those of them that could not be
-    changed; asked: running ones that were told to stop. finished: it is over; end says why: finished | limit | stopped.
-    Of one that a broker of the first release has begun, the rest is not known."""
+    Brokers of version 0.1.0 report only ``operation``, ``verb``, ``done``, ``matched`` and ``finished``.
+
+    Attributes:
+        operation: The ID of the bulk operation, for ``Client.get_job`` and ``Client.stop_job``.
+        verb: ``retry``, ``purge`` or ``cancel``.
+        done: How many tasks have been changed so far.
+        matched: How many tasks have matched the filter so far.
+        finished: Whether the operation has ended.
+        failed: How many matching tasks could not be changed.
+        looked: How many tasks have been examined so far.
+        asked: How many running tasks were asked to stop.
+        end: Why the operation ended: ``finished``, ``limit`` or ``stopped``. None while it is running.
+        by: Who started the operation.
+        filter: The filter, as ``Filters`` keywords.
+        limit: The maximum number of tasks to change, or None for no limit.
+        delay: The retry delay or the cancellation grace period, in seconds.
+        as_of: The cutoff, as a Unix timestamp. Tasks that are newer are not changed.
+        started_at: When the operation started, as a Unix timestamp.
+        ended_at: When the operation ended, as a Unix timestamp.
+        stopped_by: Who stopped the operation, if it was stopped.
+    """
 
     operation: str
     verb: str
@@ -131,9 +158,17 @@ class Job:
 
 @attrs.frozen
 class DryRun:
-    """What a job would do now. count: tasks; at_least: there may be more, the time for counting was over. first: some
-    of them. as_of: give it to the job, and that touches nothing newer; None: the broker is too old for that.
-    undos: tasks that a cancel would submit, to undo what these have done."""
+    """A preview of a bulk operation, as returned by ``Client.dry_run``.
+
+    Attributes:
+        verb: ``retry``, ``purge`` or ``cancel``.
+        count: How many tasks the operation would change.
+        at_least: True if counting stopped at its time limit, so that ``count`` is a lower bound.
+        first: A sample of the matching tasks.
+        as_of: The time of the preview, as a Unix timestamp. Pass it to the bulk operation to exclude newer tasks. None
+            if the broker is too old to support this.
+        undos: How many compensation tasks the cancellation would submit.
+    """
 
     verb: str
     count: int
@@ -148,7 +183,13 @@ class DryRun:
 
 @attrs.frozen
 class Page:
-    """One page of a list. cursor: give it back for the next page; None: that was all. A page may be empty and go on."""
+    """One page of a task listing.
+
+    Attributes:
+        tasks: The tasks on this page. A page can be empty even though more pages follow.
+        cursor: The value to pass as ``cursor`` to get the next page, or None on the last page.
+        index: The log index at which the data was read.
+    """
 
     tasks: list[TaskInfo]
     cursor: bytes | None
@@ -156,15 +197,23 @@ class Page:
 
     @property
     def looked_until(self) -> float | None:
-        """Epoch seconds: up to which time of submission, or of the end, if only ended tasks were asked for, tasks were
-        looked at. None: all were, or an id on the way does not tell."""
+        """How far the scan has reached, as a Unix timestamp.
+
+        This is a submission time, or a finish time if the filter selects only finished tasks. It is None if the scan is
+        complete, or if it stopped at an ID that contains no time.
+        """
         reached_ms = None if self.cursor is None else cursors.reached_ms(self.cursor)
         return None if reached_ms is None else reached_ms / 1000
 
 
 @attrs.frozen
 class Explanation:
-    """why: one sentence. facts: what it rests on: the task's fields, its history, and what its state adds."""
+    """An explanation of why a task is in its current state, as returned by ``Client.explain``.
+
+    Attributes:
+        why: A short, human-readable explanation.
+        facts: The supporting data: the task's fields, its attempt history and details specific to its state.
+    """
 
     why: str
     facts: dict[str, Any]
@@ -172,8 +221,20 @@ class Explanation:
 
 @attrs.frozen
 class TaskEvent:
-    """One change of a task, or of a queue (id and type are empty then). (index, ordinal) is its id, the
-    same on every node; ``after=`` takes it."""
+    """A change to a task, group or queue, as delivered by ``Client.events``.
+
+    Attributes:
+        index: The index of the log entry that caused the event.
+        ordinal: The event's position within that log entry.
+        kind: What happened, such as ``created``, ``started``, ``completed``, ``failed`` (one attempt), ``dead``,
+            ``cancelled``, ``queue_paused`` or ``group_ended``.
+        id: The task or group ID. Empty for a queue event.
+        time: When the event happened, as a Unix timestamp.
+        queue: The queue name. Empty for a group event.
+        type: The task type. Empty for a queue or group event.
+        fence: The fencing token of the attempt concerned, if there is one.
+        extra: Additional data that depends on ``kind``.
+    """
 
     index: int
     ordinal: int
@@ -187,6 +248,7 @@ class TaskEvent:
 
     @property
     def position(self) -> tuple[int, int]:
+        """The event's ``(index, ordinal)``, which is the same on every node. Pass it as ``after`` to resume."""
         return self.index, self.ordinal
 
     @classmethod
@@ -201,11 +263,18 @@ class TaskEvent:
 
 @attrs.frozen(slots=False)
 class Grant:
-    """A task given to this session: its content, and what the lease says.
+    """A task leased to a worker session, as returned by ``Session.claim``.
 
-    raw_id: the 16 bytes of the id. fence: rises with each grant, over all tasks; show it to the resource that the
-    handler changes. lease: seconds until it must be renewed. timeout: of this attempt. deadline: epoch seconds.
-    checkpoint: what an earlier attempt has kept for this one.
+    Attributes:
+        spec: The task as it was submitted. The properties of this class expose its common fields.
+        attempt: The attempt number, starting at 1.
+        crashes: How many times a worker has lost its lease on this task.
+        fence: The fencing token, which increases with every lease across all tasks. Pass it to external systems so that
+            they can reject writes from older attempts.
+        lease: Seconds until the lease must be renewed with ``Session.heartbeat``.
+        timeout: The time limit for this attempt in seconds, or None.
+        deadline: The Unix timestamp by which the task must finish, or None.
+        checkpoint: The data that an earlier attempt saved with ``Session.checkpoint``, or None.
     """
 
     spec: Spec
@@ -219,44 +288,59 @@ class Grant:
 
     @property
     def id(self) -> str:
+        """The task ID as a UUID string."""
         return to_text(self.spec.id)
 
     @property
     def raw_id(self) -> bytes:
+        """The task ID as 16 bytes."""
         return self.spec.id
 
     @property
     def type(self) -> str:
+        """The task type."""
         return self.spec.type
 
     @property
     def payload(self) -> bytes:
+        """The submitted bytes."""
         return self.spec.payload
 
     @property
     def queue(self) -> str:
+        """The queue name."""
         return self.spec.queue
 
     @property
     def priority(self) -> int:
+        """The priority, from 0 to 255. Higher priorities start first."""
         return self.spec.priority
 
     @property
     def content_type(self) -> str:
+        """The media type of the payload."""
         return self.spec.content_type
 
     @property
     def headers(self) -> dict[str, str]:
+        """A copy of the task's headers."""
         return dict(self.spec.headers)
 
     @property
     def tags(self) -> tuple[str, ...]:
+        """The task's tags."""
         return self.spec.tags
 
 
 @attrs.frozen
 class CancelRequest:
-    """A running task is to be told to stop; after ``grace`` seconds its fence is revoked."""
+    """A request for a worker to stop a running task. Confirm it with ``Session.cancelled``.
+
+    Attributes:
+        id: The task ID.
+        fence: The fencing token of the attempt to stop.
+        grace: Seconds that the handler has to stop before its fencing token is revoked.
+    """
 
     id: str
     fence: int
@@ -269,8 +353,13 @@ class CancelRequest:
 
 @attrs.frozen
 class Heard:
-    """What was told to a listener. words: (topic, key, data). last: number of the last one; it has risen by more than
-    there are here when some were lost."""
+    """The publish/subscribe messages returned by ``Client.hear``.
+
+    Attributes:
+        last: The sequence number of the last message. Pass it as ``after`` in the next call. If it has increased by
+            more than the number of messages, some messages were lost.
+        words: The messages, as ``(topic, key, data)`` tuples.
+    """
 
     last: int
     words: tuple[tuple[str, str, bytes], ...]
@@ -278,7 +367,13 @@ class Heard:
 
 @attrs.frozen
 class Beat:
-    """Answer to a heartbeat. cancel: tasks to be told; lost: (id, fence) no longer held; drain: claim no more."""
+    """The broker's response to ``Session.heartbeat``.
+
+    Attributes:
+        cancel: The running tasks that the worker should stop.
+        lost: The ``(id, fence)`` pairs of the tasks that the session no longer holds.
+        drain: True if the worker should stop claiming tasks and shut down gracefully.
+    """
 
     cancel: tuple[CancelRequest, ...]
     lost: tuple[tuple[str, int], ...]
@@ -287,7 +382,21 @@ class Beat:
 
 @attrs.frozen
 class WorkerInfo:
-    """A worker session. Times are epoch seconds."""
+    """An open worker session, as returned by ``Client.workers``.
+
+    Attributes:
+        session: The session ID.
+        name: The worker name.
+        types: The task types that the worker can run.
+        queues: The queues that the worker claims from.
+        running: How many tasks the session holds.
+        opened_at: When the session was opened, as a Unix timestamp.
+        heard_at: When the leader last received a request from the worker, as a Unix timestamp.
+        draining: Whether the worker is shutting down gracefully.
+        info: The metadata that the worker sent when it registered.
+        stats: The statistics that the worker sent with its heartbeats.
+        more: Fields from a newer broker that this client version does not recognize.
+    """
 
     session: str
     name: str
@@ -304,12 +413,22 @@ class WorkerInfo:
 
 @attrs.frozen
 class FailureGroup:
-    """Tasks that failed alike. Times are epoch seconds.
+    """A group of tasks that failed with the same queue, task type, error class and location.
 
-    error: class of the exception. place: where in the code, ``shop/mail.py:send``, or empty. dead:
-    given up; retrying: will be tried again. message, example: of the latest, and its id. lately: how
-    many in each five minutes of the last hour. compensated: how many of the dead tasks cannot be retried, because their
-    steps were compensated or another task ran them again. Use ``run_again`` for a compensated task.
+    Attributes:
+        queue: The queue name.
+        type: The task type.
+        error: The name of the exception class.
+        place: Where the error was raised, such as ``shop/mail.py:send``. Empty if the location is unknown.
+        dead: How many of the tasks are dead (in the dead-letter queue).
+        retrying: How many of the tasks will be retried automatically.
+        first_at: The time of the first failure, as a Unix timestamp.
+        last_at: The time of the latest failure, as a Unix timestamp.
+        message: The error message of the latest failure.
+        example: The ID of the task that failed most recently.
+        lately: The number of failures in each five-minute interval of the last hour.
+        compensated: How many of the dead tasks cannot be retried, because their steps were compensated or another task
+            ran them again. Use ``Client.run_again`` for a compensated task.
     """
 
     queue: str
@@ -328,8 +447,13 @@ class FailureGroup:
 
 @attrs.frozen
 class Mark:
-    """Something that explains a bend in a history: ``kind`` is "leader",
-    "queue_paused", "queue_resumed" or "queue_set"."""
+    """A cluster event that can explain a change in a ``History`` series.
+
+    Attributes:
+        at: When the event happened, as a Unix timestamp.
+        kind: ``leader``, ``queue_paused``, ``queue_resumed`` or ``queue_set``.
+        facts: Details that depend on ``kind``.
+    """
 
     at: float
     kind: str
@@ -338,8 +462,15 @@ class Mark:
 
 @attrs.frozen
 class RunTimes:
-    """How many seconds tasks of a type ran that completed in the last hour, by samples: half of them at most
-    ``median``, all but one in twenty at most ``slow``. trend: the median of each five minutes; None: none did."""
+    """Sampled run times of the tasks of one type that completed in the last hour.
+
+    Attributes:
+        queue: The queue name.
+        type: The task type.
+        median: The median run time in seconds.
+        slow: The 95th percentile run time in seconds.
+        trend: The median for each five-minute interval, or None for an interval in which no task completed.
+    """
 
     queue: str
     type: str
@@ -350,12 +481,25 @@ class RunTimes:
 
 @attrs.frozen
 class History:
-    """What happened lately, in steps of ``step`` seconds from ``since`` (epoch seconds) to now; the last one goes on.
+    """Time series of recent task activity, as returned by ``Client.history``.
 
-    A number each, None where no node of the cluster knows it. failed: attempts; died: tasks; waiting: pending at the
-    step's end, oldest: for how many seconds the first in line had been ready then, both of all queues alone. lately: by
-    name of a busy queue, how many came, were completed and failed a second within the last minute; of all queues alone.
-    run_times: of the last hour, by queue and type.
+    Each series has one value per interval, from ``since`` until now. The last interval is still in progress. A value is
+    None if no node has data for that interval.
+
+    Attributes:
+        step: The length of each interval in seconds.
+        since: The start of the first interval, as a Unix timestamp.
+        submitted: The number of tasks submitted in each interval.
+        completed: The number of tasks completed in each interval.
+        failed: The number of failed attempts in each interval.
+        died: The number of tasks that became dead in each interval.
+        waiting: The number of pending tasks at the end of each interval. Only available for the whole cluster.
+        marks: Events such as leader changes and queue pauses.
+        lately: For each busy queue, the ``(submitted, completed, failed)`` rates per second over the last minute. Only
+            available for the whole cluster.
+        oldest: How many seconds the oldest pending task had been ready at the end of each interval. Only available for
+            the whole cluster.
+        run_times: Run times for the last hour, by queue and task type.
     """
 
     step: float
@@ -373,7 +517,13 @@ class History:
 
 @attrs.frozen
 class QueuePause:
-    """by: who, as they named themselves. since: epoch seconds."""
+    """The details of a paused queue or schedule.
+
+    Attributes:
+        by: Who paused it, as reported by the caller.
+        since: When it was paused, as a Unix timestamp.
+        reason: The reason that the caller gave, or None.
+    """
 
     by: str
     since: float
@@ -382,17 +532,26 @@ class QueuePause:
 
 @attrs.frozen
 class QueueSettings:
-    """What was decided for a queue. None: the default. Times are seconds.
+    """A queue's pause status, limits, retention periods and task defaults.
+
+    None means that the default applies. Change the settings with ``Client.set_queue``.
 
     Attributes:
-        paused: who paused it, since when and why; None: it is not paused.
-        max_length: so many tasks may wait in it.
-        timeout, expires_in, result_ttl, retry: what tasks get that do not say them.
-        finished_keep: how long completed, cancelled and expired tasks are kept. dead_keep: the same of dead ones.
-        more: settings that this version of the client does not know.
-        concurrency: so many of its tasks run at once. rate: so many start in a time, as ``100/s``.
-        key_concurrency, key_rate: the same for tasks with one ``concurrency_key`` or ``rate_key``.
-        wait_max: a task that is ready for longer is preferred to those of higher priority now and then.
+        paused: Who paused the queue, when and why. None if the queue is not paused.
+        max_length: The maximum number of queued (waiting, scheduled or pending) tasks.
+        timeout: The default time limit for each attempt, in seconds.
+        expires_in: The default number of seconds within which a task must start.
+        result_ttl: The default number of seconds to keep a result.
+        retry: The default retry policy.
+        finished_keep: Seconds to retain completed, cancelled and expired tasks.
+        dead_keep: Seconds to retain dead tasks.
+        more: Fields from a newer broker that this client version does not recognize.
+        concurrency: The maximum number of running tasks across all workers.
+        rate: The maximum rate of task starts across all workers, such as ``100/s``.
+        key_concurrency: The default concurrency limit for each ``concurrency_key``.
+        key_rate: The default rate limit for each ``rate_key``.
+        wait_max: A threshold in seconds that prevents starvation. While any task has been ready for longer than this,
+            every tenth start goes to the longest-waiting task, regardless of priority.
     """
 
     paused: QueuePause | None = None
@@ -413,11 +572,28 @@ class QueueSettings:
 
 @attrs.frozen
 class QueueInfo:
-    """How many tasks stand where in one queue.
+    """A queue's task counts by state and its settings, as returned by ``Client.queues``.
 
-    pending: by band (low, normal, high). oldest_ready_age: seconds the task that has been ready longest waits.
-    ready_types: of tasks that can run now, up to ten. settings: what was decided for the queue. Ended
-    tasks are counted as long as they are kept. asleep: those of ``waiting`` whose function has begun, and waits.
+    Finished tasks are counted for as long as they are retained.
+
+    Attributes:
+        name: The queue name.
+        waiting: The number of tasks that are waiting for dependencies, are open promises or are suspended.
+        scheduled: The number of tasks that are waiting for a start time or a retry backoff.
+        pending: The number of tasks that are ready to run, by priority range: ``low`` (0-99), ``normal`` (100-199) and
+            ``high`` (200-255).
+        running: The number of running tasks.
+        completed: The number of completed tasks.
+        cancelled: The number of cancelled tasks.
+        expired: The number of tasks that expired before they started.
+        skipped: The number of tasks that were skipped because a dependency was not met.
+        dead: The number of tasks in the dead-letter queue.
+        oldest_ready_at: When the longest-waiting pending task became ready, as a Unix timestamp, or None.
+        oldest_ready_age: How many seconds that task has been ready.
+        ready_types: Up to ten task types that have tasks ready to run.
+        settings: The queue's settings.
+        more: Fields from a newer broker that this client version does not recognize.
+        asleep: How many of the ``waiting`` tasks are durable tasks that have started and are now suspended.
     """
 
     name: str
@@ -439,21 +615,26 @@ class QueueInfo:
 
     @property
     def pending_total(self) -> int:
+        """The number of pending tasks across all priority ranges."""
         return sum(self.pending.values())
 
     @property
     def length(self) -> int:
-        """What ``max_length`` bounds: tasks that wait, for whatever, and have not begun."""
+        """The number that ``max_length`` limits: waiting, scheduled and pending tasks, except suspended ones."""
         return self.waiting - self.asleep + self.scheduled + self.pending_total
 
 
 @attrs.frozen
 class BackupPart:
-    """Some of the state of one broker, see ``Client.read_backup``.
+    """One chunk of a backup, as returned by ``Client.read_backup``.
 
-    backup: its id. index: of the last entry in it. size: of all parts; None: it is
-    being made. digest: BLAKE2b-256 of all. members: with the first part, the nodes of the cluster, each as
-    [id, address for nodes, address for clients].
+    Attributes:
+        backup: The backup ID, which you pass to get further chunks.
+        index: The index of the last log entry that the backup includes.
+        size: The size of the whole backup in bytes, or None while the broker is still preparing it.
+        digest: The BLAKE2b-256 digest of the whole backup.
+        data: The bytes of this chunk.
+        members: The cluster's nodes as ``[id, peer address, client address]``. Only the first chunk includes them.
     """
 
     backup: bytes

@@ -1,4 +1,4 @@
-"""What programs that have tq as their broker say to each other, and what they keep. ``verbs.py`` has all others."""
+"""Client methods for publish/subscribe messages and for notes, a replicated key-value store with expiry."""
 
 from __future__ import annotations
 
@@ -22,8 +22,15 @@ NOTES: Final = 'a list of (what, key, body, seconds), what being "set", "remove"
 
 class NoteVerbs(Asking):
     def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Verb[int]:
-        """Tell whoever listens now, and nobody later: (topic, key, data) each, at most 1,000. Returns how many it
-        reached, counted for each word."""
+        """Publish messages to the current subscribers (see ``hear``). Messages are not stored and can be lost.
+
+        Args:
+            words: Up to 1,000 messages, as ``(topic, key, data)`` tuples.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The number of subscribers reached, summed over all messages.
+        """
         rows = [
             [text("topic", topic), text("key", key), as_bytes("data", data)]
             for topic, key, data in _rows("words", words, 3, WORDS)
@@ -39,12 +46,20 @@ class NoteVerbs(Asking):
         *,
         timeout: float | None = None,
     ) -> Verb[Heard]:
-        """What was told since the last call; waits up to ``wait`` seconds for it.
+        """Subscribe to topics, and return the messages published with ``tell`` since the previous call.
+
+        Between calls, the leader buffers up to 8 MiB of messages for one minute. They are lost if the leader changes.
 
         Args:
-            ear: an id that who listens has made, and uses for all of his calls.
-            topics: (topic, key), None for all keys. None at all: he listens no more.
-            after: ``last`` of the call before.
+            ear: The subscriber ID. Generate a UUID and use it for every call.
+            topics: The ``(topic, key)`` pairs to subscribe to. A key of None matches all keys. An empty list ends the
+                subscription.
+            after: The ``last`` value from the previous call, or 0 for the first call.
+            wait: Seconds to wait for a message, capped at 30. Defaults to 0.
+            timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
+
+        Returns:
+            The messages, and the sequence number to pass as ``after`` in the next call.
         """
         raw, after = to_bytes("ear", ear), whole("after", after)
         rows = [
@@ -64,14 +79,30 @@ class NoteVerbs(Asking):
         *,
         timeout: float | None = None,
     ) -> Verb[list[int]]:
-        """Values under keys, each for a time: (what, key, body, seconds), at most 1,000.
+        """Write to the broker's replicated key-value store, whose entries (notes) expire.
 
-        ``what``: "set" the bytes ``body``, "remove", "keep" for another time, or "count" the member ``body``, a text.
-        Returns 1 where there was a note before, else 0; of a count the place of the member, 0 if the key was removed
-        since.
+        Each change is a tuple ``(operation, key, body, seconds)``, where ``seconds`` is the time to live:
 
-        "set" may have a rank behind it, a whole number: where a note with a higher one stands, that one stays, and 2 is
-        returned. While a node of the cluster is too old for that, ranks have no effect.
+        - ``"set"`` stores the bytes in ``body``. An optional fifth item is an integer rank: an existing note with a
+          higher rank is not overwritten. Ranks are ignored while any node is too old to support them.
+        - ``"remove"`` deletes the note.
+        - ``"keep"`` gives the note a new time to live.
+        - ``"count"`` adds the string in ``body`` to a counter of distinct members.
+
+        Args:
+            changes: Up to 1,000 changes.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One integer per change. It is 1 if the note already existed, 0 if it did not, and 2 if a note with a higher
+                rank was kept. For ``"count"``, it is the member's position starting at 1, or 0 if the key has since
+                been removed.
+
+        Example:
+            ```python
+            client.change_notes([("set", "greeting", b"hello", 3600)])
+            index, (value,) = client.notes(["greeting"])
+            ```
         """
         rows, ranks = [], []
         for what, key, body, seconds, *rank in _rows("changes", changes, 4, NOTES, 5):
@@ -91,9 +122,16 @@ class NoteVerbs(Asking):
     def notes(
         self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
     ) -> Verb[tuple[int, list[bytes | None]]]:
-        """The values under these keys, at most 1,000, and the index at which they were so.
+        """Read values from the broker's key-value store (see ``change_notes``), optionally waiting for a change.
 
-        after: wait, up to ``wait`` seconds, until one of them was written behind this index.
+        Args:
+            keys: Up to 1,000 keys.
+            after: With ``wait``, return as soon as one of the keys has been written after this log index.
+            wait: Seconds to wait for such a write, capped at 30. Defaults to 0.
+            timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
+
+        Returns:
+            The log index of the read, and a list of the values in order, with None for each missing key.
         """
         wanted, after = texts("keys", keys), whole("after", after)
         wait_ms = min(duration_ms("wait", wait), limits.WAIT_MS_MAX)

@@ -1,10 +1,10 @@
-"""A worker's life at the cluster: claims, outcomes, heartbeats. Names, defaults and words are here, as in ``verbs.py``.
+"""The methods of a worker session: claiming tasks, sending heartbeats and reporting outcomes.
 
-A session sends no heartbeats of its own: ``heartbeat`` does, and claims and outcomes count as signs of life too.
-It remembers what it holds, so a heartbeat renews all of it by default.
+A session does not send heartbeats automatically. It tracks the tasks that it holds, so that ``heartbeat`` renews all of
+their leases by default. Claims and outcomes also keep the session alive.
 
-Claims are numbered. A claim whose answer was lost is repeated with its number, and answers what is still held
-of that grant: no task is given to a session that does not know of it.
+Claims are numbered. If a response is lost, the claim is repeated with the same number and returns the tasks that are
+still held from it. A session therefore never holds a task without being informed.
 """
 
 from __future__ import annotations
@@ -50,8 +50,7 @@ Said = Outcome | StaleFence
 
 
 class Shown:
-    """Round a user's callback: the error that it raises is shown, as Python shows
-    those that nobody takes, and ends nothing."""
+    """A context manager that prints an exception from a user's callback with ``sys.excepthook`` and suppresses it."""
 
     def __enter__(self) -> None:
         pass
@@ -66,11 +65,7 @@ class Shown:
 
 
 class SessionVerbs:
-    """``task`` is what ``claim`` returned, or (id, fence).
-
-    Outcomes return ``applied``, or ``already`` when the same was reported before; a stale one raises ``StaleFence``
-    (in a batch it stands in the list). All may raise ``SessionLost``: open a new session.
-    """
+    """The methods that ``Session`` and ``AsyncSession`` expose. After ``SessionLost``, a new session is needed."""
 
     told: m.RegisterReply  # once it is open
 
@@ -109,13 +104,19 @@ class SessionVerbs:
             raise
 
     def _cancelled(self, rows: list[list[Any]]) -> None:
-        """The broker pushed it."""
+        """Pass cancellation requests that the broker pushed to the ``on_cancel`` callback."""
         assert self._on_cancel is not None
         with Shown():
             self._on_cancel([CancelRequest.of(row) for row in rows])
 
     def close(self, *, timeout: float | None = None) -> Verb[None]:
-        """Say good-bye: what it holds goes back at once, uncounted. Safe to call twice."""
+        """Close the session and return its tasks to their queues immediately, without counting an attempt.
+
+        Calling this again has no effect.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         if self._is_closed:
             return
         yield from self._asking.ask(lambda rid: m.DeregisterWorker(rid, self.id), m.DeregisterReply, timeout)
@@ -130,7 +131,20 @@ class SessionVerbs:
         stats: dict[str, Any] | None = None,
         timeout: float | None = None,
     ) -> Verb[Beat]:
-        """Renew the leases of ``tasks`` (all it holds), and hear what to cancel and what was lost."""
+        """Keep the session alive and renew its leases. Call this every ``heartbeat_every`` seconds.
+
+        Args:
+            tasks: The tasks whose leases to renew, as ``Grant`` objects or ``(id, fence)`` tuples. Defaults to all
+                tasks that the session holds.
+            stats: Worker statistics, which ``Client.workers`` reports.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The tasks to cancel, the leases that were lost, and whether the worker should shut down.
+
+        Raises:
+            SessionLost: The session has ended. Open a new one.
+        """
         named = list(self.held) if tasks is None else [id_and_fence(task) for task in items("tasks", tasks, TASKS)]
         rows = [[key, fence] for key, fence in named]
         reply = yield from self._asking.ask(
@@ -155,10 +169,22 @@ class SessionVerbs:
         seq: int | None = None,
         timeout: float | None = None,
     ) -> Verb[list[Grant]]:
-        """Up to ``max_n`` tasks; waits up to ``wait`` seconds for the first. One claim at a time.
+        """Lease tasks to run. A session must have only one claim in progress at a time.
 
-        queues: only these, in this order. seq: the number of the claim, for tests; a claim that failed is
-        repeated with its number by itself.
+        Args:
+            max_n: The maximum number of tasks, from 1 to 1,000. Defaults to 1.
+            wait: Seconds to wait if no task is ready. Defaults to 0, which returns immediately.
+            queues: Claim only from these queues, in this order for equal priorities. Defaults to all of the session's
+                queues.
+            seq: The claim's sequence number. Set it only on a session from ``Client.session``, or in tests. By default,
+                claims are numbered automatically, and a failed claim's number is reused.
+            timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
+
+        Returns:
+            The leased tasks. The list is empty if no task became available.
+
+        Raises:
+            SessionLost: The session has ended. Open a new one.
         """
         asking = self._asking
         left_ms = max(0, to_ms("wait", wait))
@@ -185,8 +211,15 @@ class SessionVerbs:
     # ---- while it runs -----------------------------------------------------------------------------
 
     def declare_crons(self, crons: Sequence[CronSpec], *, timeout: float | None = None) -> Verb[list[TqError | None]]:
-        """Say which schedules the program of this worker has in its code: all of them.
-        An error each, where one was refused."""
+        """Declare the schedules that this worker's code defines.
+
+        Args:
+            crons: The complete list of the worker's schedules.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per schedule, in order: None if it was accepted, or the error if it was rejected.
+        """
         said = [[spec.name, plan_of(spec)] for spec in cron_specs(crons)]
         reply = yield from self._asking.ask(
             lambda rid: m.DeclareCrons(rid, self.id, said), m.DeclareCronsReply, timeout
@@ -202,8 +235,17 @@ class SessionVerbs:
         *,
         timeout: float | None = None,
     ) -> Verb[None]:
-        """Say how far the task is. The leader keeps the last word as long as the task
-        runs, and loses it when another one leads."""
+        """Report a running task's progress, which appears in ``TaskInfo.progress``.
+
+        The leader keeps only the latest report, in memory. It is lost when the attempt ends or the leader changes.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            done: The amount of work done, in any unit.
+            total: The total amount of work, if known.
+            note: A status message, which is truncated to 256 characters.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         item = [
             *id_and_fence(task),
             number("done", done, limits.PROGRESS_NUMBER_MAX),
@@ -213,10 +255,21 @@ class SessionVerbs:
         yield from self._asking.ask(lambda rid: m.Progress(rid, self.id, [item]), m.ProgressReply, timeout)
 
     def checkpoint(self, task: Held, data: bytes | None, *, timeout: float | None = None) -> Verb[Outcome]:
-        """Keep something for the next attempt, if there is one; None: nothing any
-        more. It is durable when this returns.
+        """Durably save data for the task's next attempt, which receives it in ``Grant.checkpoint``.
 
-        One at a time for a task. ``already``: a later one is kept. Raises PayloadTooLarge above 64 KiB, StaleFence.
+        Do not save several checkpoints for one task concurrently.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            data: Up to 64 KiB that replace the previous checkpoint, or None to delete it.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if a newer checkpoint is already stored.
+
+        Raises:
+            PayloadTooLarge: ``data`` is larger than 64 KiB.
+            StaleFence: The attempt no longer holds the task.
         """
         said = (yield from self.checkpoint_many([(task, data)], timeout=timeout))[0]
         if isinstance(said, StaleFence):
@@ -226,7 +279,15 @@ class SessionVerbs:
     def checkpoint_many(
         self, checkpoints: Iterable[tuple[Held, bytes | None]], *, timeout: float | None = None
     ) -> Verb[list[Said]]:
-        """(task, data) of each, at most 1,000 tasks and 12 MiB; answers in order."""
+        """Save checkpoints for several tasks in one request. See ``checkpoint``.
+
+        Args:
+            checkpoints: ``(task, data)`` pairs, at most 1,000 and 12 MiB in total.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         # Rises over the sessions of a worker, too, as far as its clock does.
         self._checkpoints = max(self._checkpoints + 1, self._asking.clock.wall_ms())
         items: list[Item] = []
@@ -251,7 +312,22 @@ class SessionVerbs:
         content_type: str = CONTENT_TYPE_DEFAULT,
         timeout: float | None = None,
     ) -> Verb[Outcome]:
-        """The handler has returned. Raises InvalidRequest or PayloadTooLarge for a result that cannot be kept."""
+        """Report that a task succeeded, and store its result.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            result: The result, at most 10 MiB.
+            content_type: The media type of the result. Defaults to ``application/octet-stream``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            InvalidRequest: The result is not bytes, or the content type is invalid.
+            PayloadTooLarge: The result is larger than 10 MiB.
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
         return self._report_one(completed(task, result, content_type), timeout)
 
     def fail(
@@ -263,19 +339,69 @@ class SessionVerbs:
         retry_after: float | None = None,
         timeout: float | None = None,
     ) -> Verb[Outcome]:
-        """The attempt failed. permanent: no further attempt. retry_after: seconds, instead of the backoff."""
+        """Report that an attempt failed. The task is retried if it has attempts left, and otherwise becomes dead.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            error: An error message, or an exception whose type, message and traceback are recorded.
+            permanent: Move the task to the dead-letter queue without further attempts.
+            retry_after: Seconds to wait before the next attempt, instead of the normal backoff.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
         return self._report_one(failed(task, error, permanent, retry_after), timeout)
 
     def release(self, task: Held, *, timeout: float | None = None) -> Verb[Outcome]:
-        """Give it back: pending again, the attempt is not counted."""
+        """Return a task to its queue as pending, without counting the attempt.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
         return self._report_one(released(task), timeout)
 
     def snooze(self, task: Held, seconds: float, *, timeout: float | None = None) -> Verb[Outcome]:
-        """Not now: scheduled again in so many seconds, the attempt is not counted."""
+        """Postpone a task without counting the attempt.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            seconds: Seconds to wait before the task can start again.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
         return self._report_one(snoozed(task, seconds), timeout)
 
     def cancelled(self, task: Held, *, timeout: float | None = None) -> Verb[Outcome]:
-        """The handler has stopped because of a cancel."""
+        """Report that a task's handler stopped in response to a cancellation request.
+
+        If no cancellation was requested, this has the same effect as ``release``.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
         return self._report_one(cancelled(task), timeout)
 
     def complete_many(
@@ -285,7 +411,16 @@ class SessionVerbs:
         content_type: str = CONTENT_TYPE_DEFAULT,
         timeout: float | None = None,
     ) -> Verb[list[Said]]:
-        """(task, result) of each; answers in order."""
+        """Report that several tasks succeeded. See ``complete``.
+
+        Args:
+            results: ``(task, result)`` pairs.
+            content_type: The media type of all the results. Defaults to ``application/octet-stream``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         return self.report_many(
             [
                 completed(task, result, content_type)
@@ -302,7 +437,17 @@ class SessionVerbs:
         retry_after: float | None = None,
         timeout: float | None = None,
     ) -> Verb[list[Said]]:
-        """(task, error) of each; answers in order."""
+        """Report that several attempts failed. See ``fail``.
+
+        Args:
+            errors: ``(task, error)`` pairs.
+            permanent: Move the tasks to the dead-letter queue without further attempts.
+            retry_after: Seconds to wait before the next attempts, instead of the normal backoff.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         return self.report_many(
             [
                 failed(task, error, permanent, retry_after)
@@ -312,22 +457,55 @@ class SessionVerbs:
         )
 
     def release_many(self, tasks: Iterable[Held], *, timeout: float | None = None) -> Verb[list[Said]]:
-        """Give back many; answers in order."""
+        """Return several tasks to their queues, without counting the attempts.
+
+        Args:
+            tasks: ``Grant`` objects or ``(id, fence)`` tuples.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         return self.report_many([released(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
 
     def snooze_many(self, tasks: Iterable[tuple[Held, float]], *, timeout: float | None = None) -> Verb[list[Said]]:
-        """(task, seconds) of each; answers in order."""
+        """Postpone several tasks without counting the attempts.
+
+        Args:
+            tasks: ``(task, seconds)`` pairs.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         return self.report_many(
             [snoozed(task, seconds) for task, seconds in pairs("tasks", tasks, "a list of (task, seconds)")],
             timeout=timeout,
         )
 
     def cancelled_many(self, tasks: Iterable[Held], *, timeout: float | None = None) -> Verb[list[Said]]:
-        """Their handlers have stopped because of a cancel; answers in order."""
+        """Report that several handlers stopped in response to cancellation requests. See ``cancelled``.
+
+        Args:
+            tasks: ``Grant`` objects or ``(id, fence)`` tuples.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         return self.report_many([cancelled(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
 
     def report_many(self, items: Sequence[Item], *, timeout: float | None = None) -> Verb[list[Said]]:
-        """Outcomes of different kinds, as this module makes them, cut into requests that the broker takes."""
+        """Report outcomes of different kinds together, in as many requests as the broker's limits require.
+
+        Args:
+            items: Outcomes built by ``completed``, ``failed``, ``released``, ``snoozed`` or ``cancelled`` from
+                ``tq.client.session``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+        """
         said: list[Said] = []
         at = 0
         while at < len(items):
@@ -358,7 +536,7 @@ def completed(task: Held, result: Any, content_type: str) -> Item:
 
 
 def result_of(result: Any, content_type: str) -> outcomes.Said:
-    """Raises InvalidRequest or PayloadTooLarge for a result that cannot be kept."""
+    """Build a completion outcome. Raises ``InvalidRequest`` or ``PayloadTooLarge`` if the result cannot be stored."""
     body = result if result.__class__ is bytes else as_bytes("result", result)
     if not fits_content_type(content_type):
         raise InvalidRequest.of("content_type", content_type, CONTENT_TYPE)
@@ -374,7 +552,7 @@ def failed(task: Held, error: str | BaseException, permanent: bool, retry_after:
 
 
 def told_of(error: str | BaseException) -> tuple[str, str, str]:
-    """Type, message and traceback."""
+    """Return the type, message and traceback of an error."""
     if not isinstance(error, BaseException):
         return "", for_people("error", error), ""
     shown = traceback.TracebackException.from_exception(error)  # also of one whose own __str__ fails

@@ -1,4 +1,4 @@
-"""What a task remembers of its run: steps, sleeps, and tasks that it has submitted or waits for."""
+"""Client methods and records for a durable task's step history: its steps, sleeps and waits for other tasks."""
 
 from __future__ import annotations
 
@@ -22,20 +22,22 @@ CURSOR_BYTES_MAX = 4
 
 @attrs.frozen
 class StepInfo:
-    """Something that a task remembers. Times are epoch seconds.
+    """One entry in a durable task's step history.
 
     Attributes:
-        key: what the task knows it by.
-        kind: step | sleep | task: what was submitted, or waited for.
-        name: of the function.
-        started_at: of a step that was tried again: the last time.
-        ended_at: None: a step has not ended, or its result was never stored. Of a sleep, when it is over; of tasks,
-            the end of the time for which they are waited for, if there is one.
-        outcome: of a step that has ended: completed | failed | cut_off, by a time-out.
-        result, result_content_type: bytes of what a step returned.
-        error: (type, message, traceback) of a step that failed.
-        tasks: ids of the tasks, groups and promises.
-        undo: id of the task that undoes the step. It is there once the task has ended without success.
+        key: The entry's identifier within the task. Pass it to ``Client.run_again`` to rerun from this step.
+        kind: ``step``, ``sleep``, or ``task`` for tasks that were submitted or awaited.
+        name: The name of the function.
+        started_at: When the entry started, as a Unix timestamp. For a retried step, this is the latest start.
+        ended_at: A Unix timestamp. For a step, it is when the step finished, or None if it is unfinished or its result
+            was never stored. For a sleep, it is the wake-up time. For a ``task`` entry, it is when the wait times out,
+            if it has a timeout.
+        outcome: How a finished step ended: ``completed``, ``failed`` or ``cut_off`` (interrupted by a timeout).
+        result: The serialized return value of the step.
+        result_content_type: The media type of the result.
+        error: The error of a failed step, as ``(type, message, traceback)``.
+        tasks: The IDs of the tasks, groups and promises that were submitted or awaited.
+        undo: The ID of the step's compensation task. That task exists only after this task has finished unsuccessfully.
     """
 
     key: str
@@ -51,15 +53,23 @@ class StepInfo:
     undo: str | None = None
 
     def has_timed_out(self, until: float) -> bool:
-        """It is a wait whose time was over, and the function has not gone on after it. until: now, or when its task
-        has ended."""
+        """Return whether this entry is a wait that reached its timeout, with no outcome recorded after that.
+
+        Args:
+            until: The Unix timestamp to compare with: the current time, or the task's finish time if it has finished.
+        """
         return self.kind == "task" and self.outcome is None and self.ended_at is not None and self.ended_at <= until
 
 
 @attrs.frozen
 class StepPage:
-    """A part of what a task remembers, in the order in which it began. cursor: give it back for the next part; None:
-    that was all."""
+    """One page of a durable task's step history, as returned by ``Client.steps``.
+
+    Attributes:
+        steps: The entries, in the order in which they started. A step that spans two pages appears on both.
+        cursor: The value to pass as ``cursor`` to get the next page, or None on the last page.
+        index: The log index at which the data was read.
+    """
 
     steps: list[StepInfo]
     cursor: bytes | None
@@ -70,10 +80,16 @@ class StepVerbs(Asking):
     def steps(
         self, id: TaskId, *, cursor: bytes | None = None, min_index: int = 0, timeout: float | None = None
     ) -> Verb[StepPage]:
-        """What a task remembers of its run: about a megabyte of it, and ``cursor`` for the next part.
+        """Return one page (about 1 MiB) of a durable task's step history.
+
+        Args:
+            id: The task ID.
+            cursor: The ``cursor`` of the previous page. Omit it for the first page.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
-            NotFound: there is no such task.
+            NotFound: The task does not exist.
         """
         raw = to_bytes("id", id)
         place = b"" if cursor is None else as_bytes("cursor", cursor)
@@ -84,16 +100,24 @@ class StepVerbs(Asking):
         return StepPage(joined(steps), reply.cursor, reply.index)
 
     def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Verb[Submitted]:
-        """Run an ended task once more, as a new one: from its beginning, or from a step on. What the old task had done
-        before that step is not done again. It is undone if the new one does not complete, and not for the old one any
-        more.
+        """Rerun a finished task as a new task, either from the beginning or from a given step.
+
+        The new task reuses the stored results of the steps before ``step``. It also takes over their compensations:
+        they run if the new task does not complete, and no longer run for the old task.
 
         Args:
-            step: ``key`` of one of its ``steps``.
+            id: The ID of the finished task.
+            step: The ``key`` of the first step to run again, from ``steps``. By default, the task starts from the
+                beginning.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The new task's ID and state.
 
         Raises:
-            NotFound: there is no such task. InvalidState: it has not ended; what it did is being undone, or has to be
-                before. InvalidRequest: it has no such step.
+            NotFound: The task does not exist.
+            InvalidState: The task has not finished, or its compensations are running or must run first.
+            InvalidRequest: The task has no such step.
         """
         raw = to_bytes("id", id)
         rows = [] if step is None else (yield from self._before(raw, step, timeout))
@@ -102,7 +126,7 @@ class StepVerbs(Asking):
         return Submitted(new, state=state_name(reply.state))
 
     def _before(self, id: bytes, step: str, timeout: float | None) -> Verb[ListOf[int]]:
-        """Numbers of the rows that the new task takes over."""
+        """Return the numbers of the history rows that the new task inherits."""
         try:
             key = bytes.fromhex(text("step", step))
         except ValueError:
@@ -119,7 +143,7 @@ class StepVerbs(Asking):
         raise InvalidRequest.of("step", step, f"must be the key of a step of task {to_text(id)}")
 
     def _rows(self, id: bytes, cursor: bytes, min_index: int, timeout: float | None) -> Verb[m.StepsReply]:
-        """Raises NotFound."""
+        """Fetch one page of raw history rows. Raises ``NotFound`` if the task does not exist."""
         reply = yield from self.ask(
             lambda rid: m.GetSteps(rid, id, cursor, self.seen(min_index)), m.StepsReply, timeout
         )
@@ -129,7 +153,7 @@ class StepVerbs(Asking):
 
 
 def _mark(row: bytes) -> Step:
-    """Without its result, which may be large."""
+    """Decode a history row and drop its result, which can be large."""
     try:
         return attrs.evolve(read(row), result=None)
     except ValueError:  # of a later version
@@ -137,7 +161,7 @@ def _mark(row: bytes) -> Step:
 
 
 def joined(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
-    """Of several pages: a step may have begun on one, and ended on the next."""
+    """Merge the entries that share a key, such as a step that starts on one page and finishes on the next."""
     found: dict[str, StepInfo] = {}
     for step in steps:
         before = found.get(step.key)
@@ -154,7 +178,7 @@ def joined(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
 
 
 def info_of(time_ms: int, row: bytes) -> StepInfo | None:
-    """time_ms: log time of the row. None: nothing that people ask for, or of a later version of tq."""
+    """Decode a history row that was logged at ``time_ms``. Returns None for internal rows and unknown formats."""
     try:
         step = read(row)
     except ValueError:

@@ -1,7 +1,7 @@
-"""What a task hands out while it runs, for who listens at the moment.
+"""Streaming of a running task's partial results to its current subscribers.
 
-Parts are words in passing (``tq/broker/streams/pubsub.py``) under the task's queue and id; nobody stores them. After
-the last part of a run comes END, so who listens need not ask all the time whether the task has ended.
+Parts are publish/subscribe messages (``tq/broker/streams/pubsub.py``) addressed by the task's queue and ID, and are not
+stored. ``END`` follows the last part of each run, so that subscribers do not have to poll the task's state constantly.
 """
 
 from __future__ import annotations
@@ -24,7 +24,12 @@ END: Final = b""  # else a word is the content type of a part, a line feed, and 
 
 @attrs.frozen
 class Part:
-    """What a task has handed out by ``current().stream``, as its codec has made it."""
+    """One partial result that a task sent with ``current().stream``.
+
+    Attributes:
+        data: The value, serialized by the task's codec.
+        content_type: The media type of ``data``.
+    """
 
     data: bytes
     content_type: str
@@ -32,8 +37,12 @@ class Part:
 
 @attrs.frozen
 class Ear:
-    """last: number of the last word that was heard. ends_within: so many seconds are waited for the end of the task,
-    which seems near; None: it goes on."""
+    """The state of a stream subscription.
+
+    Attributes:
+        last: The sequence number of the last message received.
+        ends_within: Seconds to wait for the task to finish when it appears to be finishing, otherwise None.
+    """
 
     id: bytes
     topic: tuple[str, str]
@@ -43,12 +52,12 @@ class Ear:
 
 @attrs.frozen
 class StreamPage:
-    """What a task has handed out since the page before.
+    """The partial results that a task has sent since the previous page, as returned by ``Client.streamed``.
 
     Attributes:
-        parts: may be none.
-        end: the state in which the task has ended; None: more may come.
-        ear: where the next page goes on.
+        parts: The new parts. The list can be empty.
+        end: The task's final state, or None if more parts may follow.
+        ear: The internal subscription state, which the next call uses to continue.
     """
 
     parts: list[Part]
@@ -66,7 +75,7 @@ def from_word(word: bytes) -> Part:
 
 
 def next_page(verbs: Verbs, id: TaskId, after: StreamPage | None, timeout: float | None) -> Verb[StreamPage]:
-    """See ``Verbs.streamed``."""
+    """Implement ``Verbs.streamed``."""
     raw, end = to_bytes("id", id), None
     if after is None:
         task = yield from verbs.get(raw, parts=0, timeout=timeout)  # who may not see it may not listen
