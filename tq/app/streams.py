@@ -111,7 +111,7 @@ def _size(word: Word) -> int:
 
 
 class Stream:
-    """The parts that a task tells from now on, until it has ended: ``for part in stream``, or ``async for``."""
+    """An iterable of a task's partial results, for ``for`` or ``async for``. It ends when the task finishes."""
 
     def __init__(self, app: App, id: bytes) -> None:
         self._app = app

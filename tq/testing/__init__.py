@@ -1,10 +1,11 @@
-"""For tests of those who use tq: no server, no sockets, no waiting. docs/testing.md begins with which one to take.
+"""Tools for testing your tasks without a server, sockets or real waiting.
 
-    inline(app)         tasks run when they are submitted
-    memory_broker()     a whole broker in this process, under a virtual clock
-    cluster(3)          three nodes, which can be killed and cut off
+- ``inline(app)`` runs each task when it is submitted.
+- ``memory_broker()`` runs a broker in this process, with a virtual clock that the test controls.
+- ``cluster(3)`` simulates several nodes, which the test can kill and partition.
+- ``crash_at_each_step(task, ...)`` checks that a durable task survives a worker crash at every step.
 
-The names are loaded when they are first used: the pytest plugin costs nothing to those who do not use it.
+The names are imported on first use, so that the pytest plugin does not slow down tests that do not use it.
 """
 
 from __future__ import annotations

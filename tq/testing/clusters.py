@@ -1,4 +1,4 @@
-"""``cluster(3)``: several nodes in this process, with what may happen to them."""
+"""``cluster``, which simulates several broker nodes in the test's process and injects faults."""
 
 from __future__ import annotations
 
@@ -19,9 +19,13 @@ CLIENT = "client"
 
 
 class Cluster(Simulation):
-    """Made by ``cluster``. Nodes are named n1, n2, n3 ...; ``"leader"`` stands for the one that leads.
+    """A simulated cluster with fault injection. Create it with ``cluster()``, and use it in a ``with`` block.
 
-    Every checker of our own simulation watches: a broken promise of the log, or of the contract, fails the test.
+    The nodes are named ``"n1"``, ``"n2"`` and so on. Methods that take a node also accept ``"leader"``. They raise
+    ``InvalidRequest`` for an unknown name, and ``InvalidState`` for ``"leader"`` while there is no leader.
+
+    The checkers of tq's own simulator monitor the run. A violation of the replicated log's invariants or of tq's
+    guarantees fails the test.
     """
 
     def __enter__(self) -> Cluster:
@@ -34,22 +38,37 @@ class Cluster(Simulation):
 
     @property
     def nodes(self) -> list[str]:
+        """The names of all nodes, including those that are not running."""
         return list(self._world.hosts)
 
     @property
     def leader(self) -> str | None:
-        """Who leads and serves now."""
+        """The name of the leader, or None if no leader is currently serving requests."""
         return self._world.leader()
 
     def elect(self) -> str:
-        """Let time pass until there is a leader that serves. Raises Breach if none comes: is there a majority?"""
+        """Advance virtual time until a leader is serving requests, and return its name.
+
+        Raises:
+            AssertionError: No leader was elected within 30 virtual seconds, usually because there is no quorum.
+        """
         self._world.run_until(lambda: self.leader is not None, ELECT_MS, "a leader")
         return self._name("leader")
 
     # ---- what may happen ----------------------------------------------------------------------------------------
 
     def kill(self, node: str | Worker) -> str:
-        """As kill -9. What it has synced it has; ``restart`` starts it again. Returns its name."""
+        """Kill a node or a worker, like ``kill -9``. A node keeps its synced data, and ``restart`` starts it again.
+
+        Args:
+            node: A node name, ``"leader"``, or a ``Worker``.
+
+        Returns:
+            The name of the node or worker that was killed.
+
+        Raises:
+            InvalidState: The node is not running.
+        """
         if isinstance(node, Worker):
             node.kill()
             return node.name
@@ -58,30 +77,69 @@ class Cluster(Simulation):
         return name
 
     def lose_power(self, node: str) -> str:
-        """As the plug pulled: what was not synced is gone, or torn, by chance."""
+        """Simulate a power failure on a node. Writes that were not synced are randomly lost or torn.
+
+        Args:
+            node: A node name, or ``"leader"``.
+
+        Returns:
+            The node's name.
+
+        Raises:
+            InvalidState: The node is not running.
+        """
         name = self._running(node)
         self._world.lose_power(name)
         return name
 
     def stop(self, node: str) -> str:
-        """As SIGTERM: it hands leadership over, answers what is in flight, and ends. Time passes."""
+        """Shut a node down gracefully, like SIGTERM, and advance virtual time until it has exited.
+
+        The node transfers leadership and responds to the requests in progress before it exits.
+
+        Args:
+            node: A node name, or ``"leader"``.
+
+        Returns:
+            The node's name.
+
+        Raises:
+            InvalidState: The node is not running.
+        """
         name = self._running(node)
         self._world.stop(name)
         return name
 
     def restart(self, node: str) -> None:
-        """Start one that was killed or stopped, on what its disk holds."""
+        """Start a node that was killed or stopped, with the data on its simulated disk.
+
+        Args:
+            node: The node's name.
+
+        Raises:
+            InvalidState: The node is already running.
+        """
         name = self._name(node)
         if self._world.hosts[name].is_up:
             raise InvalidState(f"{name} runs")
         self._world.start(name)
 
     def partition(self, *groups: list[Any] | tuple[Any, ...] | set[Any]) -> None:
-        """Cut the network: nothing passes between groups, until ``heal``. A later
-        partition takes the place of this one.
+        """Partition the network into groups that cannot reach each other, until you call ``heal``.
 
-        A group has nodes, workers and ``"client"``. Nodes that are named in none are a group of their own; workers and
-        clients that are named in none reach everybody.
+        A new partition replaces the previous one. Nodes that you do not list form one more group. Workers and clients
+        that you do not list can reach every node.
+
+        Args:
+            *groups: Lists of node names, workers and ``"client"``, which stands for the test's clients.
+
+        Raises:
+            InvalidRequest: A name is unknown or appears in two groups.
+
+        Example:
+            ```python
+            nodes.partition(["leader"])  # isolate the leader from the other nodes
+            ```
         """
         named = [{self._name(one) for one in group} for group in groups]
         seen: set[str] = set()
@@ -99,7 +157,7 @@ class Cluster(Simulation):
                     self._world.streams.cut(one, other)
 
     def heal(self) -> None:
-        """All reach all again. Nodes that were killed stay away until ``restart``."""
+        """Remove the network partition. Nodes that were killed stay down until you call ``restart``."""
         self._world.groups = []
         self._world.streams.heal()
 
@@ -151,15 +209,35 @@ def cluster(
     check: bool = True,
     answers: Mapping[Any, Any] = {},
 ) -> Cluster:
-    """Several nodes in this process: the real brokers, log and store, with a network, disks and clocks that are played.
+    """Create a simulated cluster in this process, for testing how tasks behave when nodes or workers fail.
+
+    The nodes run the real broker code on a simulated network, disks and clocks.
 
     Args:
-        size: 1, 3, 5 or 7.
-        seed, lease, start, answers: as of ``memory_broker``.
-        check: whether the end is judged (see ``Cluster``); it costs a few milliseconds a task.
+        size: The number of nodes: 1, 3, 5 or 7.
+        seed: The random seed. The same seed and the same test produce the same run.
+        lease: The number of seconds after which an unresponsive worker loses its tasks, from 1 to 86,400. Defaults to
+            30.
+        start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC.
+        check: Whether to repair all faults at the end of the block, and then verify that the nodes agree and that tq's
+            guarantees held. This takes a few milliseconds per task.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+
+    Returns:
+        A ``Cluster``, to be used in a ``with`` block.
 
     Raises:
-        InvalidRequest: one of these is out of bounds.
+        InvalidRequest: ``size`` or ``lease`` is out of range, ``start`` has no time zone, or a value in ``answers`` has
+            the wrong type.
+
+    Example:
+        ```python
+        with cluster(3) as nodes:
+            nodes.run(app)
+            handle = add.submit(2, 3)
+            nodes.kill("leader")
+            assert handle.result(timeout=60) == 5
+        ```
     """
     if size not in SIZES:
         raise InvalidRequest.of("size", size, "must be 1, 3, 5 or 7")

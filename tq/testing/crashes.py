@@ -1,4 +1,4 @@
-"""``crash_at_each_step``: a function must come to the same end, wherever its worker dies."""
+"""``crash_at_each_step``, which checks that a durable task has the same outcome wherever its worker dies."""
 
 from __future__ import annotations
 
@@ -68,16 +68,27 @@ class _Run(MemoryBroker):
 
 
 def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping[Any, Any] = {}, **kwargs: Any) -> None:
-    """Run a task once for each thing that it remembers, and once for its end, with a worker that dies just then: on a
-    broker in memory, whose clock leaps over sleeps.
+    """Check that a durable task has the same outcome wherever its worker crashes.
+
+    The task first runs without a crash. It then runs once for each write to its step history and once for its final
+    result, and each time the worker is killed just before that write. Every run uses a new in-memory broker, where
+    sleeps pass instantly. The task's own side effects are real, and are repeated in every run.
 
     Args:
-        task: with ``@app.task``; args, kwargs: its arguments.
-        answers: what is said to each question of a promise, as in ``{allowed: True}``.
+        task: A function decorated with ``@app.task``.
+        *args: The task's positional arguments.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+        **kwargs: The task's keyword arguments.
 
     Raises:
-        AssertionError: it came to another end than without a crash, a step that was stored ran again, the function
-            went another way than before, or its branches may swap results.
+        AssertionError: A crash changed the outcome, a stored step ran again, a replay took a different path, or
+            concurrent branches could swap step results on replay.
+
+    Example:
+        ```python
+        def test_sell_survives_crashes() -> None:
+            crash_at_each_step(sell, "order-17", 4200)
+        ```
     """
     with _Run(1, check=False, answers=answers) as run:
         expected, count = run.end_of(task, args, kwargs, 0)

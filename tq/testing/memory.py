@@ -1,5 +1,4 @@
-"""``memory_broker()``: a whole broker in this process, alone. ``inline(app)``: the same,
-and tasks run when they are submitted."""
+"""``memory_broker`` and ``inline``, which run a single-node broker in the test's process."""
 
 from __future__ import annotations
 
@@ -24,7 +23,12 @@ INLINE_SLOTS: Final = 100  # handlers that wait for what they submitted hold one
 
 
 class MemoryBroker(Simulation):
-    """Made by ``memory_broker``."""
+    """An in-memory broker with a virtual clock. Create it with ``memory_broker()``, and use it in a ``with`` block.
+
+    Attributes:
+        seed: The random seed. The same seed and the same test produce the same run.
+        check: Whether tq's guarantees are verified at the end of the block.
+    """
 
     def __enter__(self) -> MemoryBroker:
         super().__enter__()
@@ -32,7 +36,7 @@ class MemoryBroker(Simulation):
 
 
 class Inline(Simulation):
-    """Made by ``inline``."""
+    """An in-memory broker that runs each task when it is submitted. ``with inline(app) as broker`` binds it."""
 
     _reports = 0  # that were looked at
 
@@ -123,18 +127,35 @@ def memory_broker(
     check: bool = True,
     answers: Mapping[Any, Any] = {},
 ) -> MemoryBroker:
-    """A whole broker in this process: the real one, with its log and store in memory, under a virtual clock.
+    """Create a broker that runs in this process, with in-memory storage and a virtual clock.
+
+    It runs the real broker code. Virtual time passes only when the test calls a method such as ``advance``, or waits
+    for something such as a result.
 
     Args:
-        seed: chance begins with it: ids, jitter, order. The same seed and test give the same run.
-        lease: seconds after which a worker that is silent has lost its tasks.
-        start: the virtual time of the beginning, with a time zone; 2026-01-01 UTC unless given. Give
-            ``datetime.now(UTC)`` if the code that is tested reckons with the real time of day.
-        check: whether the contract is checked at the end, against what clients and handlers saw.
-        answers: what is said to each question of a promise, as in ``{allowed: True}``.
+        seed: The random seed for IDs, jitter and ordering. The same seed and the same test produce the same run.
+        lease: The number of seconds after which an unresponsive worker loses its tasks, from 1 to 86,400. Defaults to
+            30.
+        start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC. Pass
+            ``datetime.now(UTC)`` if the code under test also reads the real clock.
+        check: Whether to verify tq's guarantees against what clients and handlers observed, at the end of the block.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+
+    Returns:
+        A ``MemoryBroker``, to be used in a ``with`` block.
 
     Raises:
-        InvalidRequest: one of these is out of bounds.
+        InvalidRequest: ``lease`` is out of range, ``start`` has no time zone, or a value in ``answers`` has the wrong
+            type.
+
+    Example:
+        ```python
+        with memory_broker() as broker:
+            broker.run(app)
+            handle = add.options(delay=3600).submit(2, 3)
+            broker.advance(7200)
+            assert handle.status().state == "completed"
+        ```
     """
     return MemoryBroker(1, seed=seed, lease=lease, start=start, check=check, answers=answers)
 
@@ -143,16 +164,30 @@ def memory_broker(
 def inline(
     app: Any, *, seed: int = 0, start: datetime | None = None, answers: Mapping[Any, Any] = {}
 ) -> Iterator[Inline]:
-    """Tasks of ``app`` run when they are submitted: ``submit`` returns when the task has ended.
+    """Run the app's tasks as soon as they are submitted, for the duration of a ``with`` block.
 
-    Arguments and results go through the codec, unique keys, retries and time-outs are a broker's: it is
-    ``memory_broker`` with a worker that is never late. Delays and backoffs pass at once, in virtual time. What a
-    handler submits runs when that handler has ended, or waits for it; what it submits for later runs when the test lets
-    the time go on, by ``advance`` or by waiting for it. After 1,000 runs or 30 days ``submit`` returns, whatever is
-    left to do.
+    Inside the block, ``submit`` returns when the task has finished. This is a ``memory_broker`` with a worker, so
+    serialization, deduplication, retries and timeouts work as in production. Delays and backoffs pass instantly, in
+    virtual time.
+
+    A task submitted by another task runs when the submitting task finishes or waits for it. If it has a delay, it runs
+    only when the test calls ``advance`` or waits for it. ``submit`` returns after at most 1,000 task runs or 30 virtual
+    days, even if work remains.
 
     Args:
-        seed, start, answers: as of ``memory_broker``.
+        app: The ``App`` whose tasks to run.
+        seed: The random seed. The same seed and the same test produce the same run.
+        start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+
+    Yields:
+        An ``Inline`` object, which controls virtual time.
+
+    Example:
+        ```python
+        with inline(app):
+            assert add.submit(2, 3).result() == 5
+        ```
     """
     with Inline(1, seed=seed, start=start, answers=answers) as simulation:
         simulation.begin(app)

@@ -1,8 +1,6 @@
-"""The pytest plugin: fixtures for an app, which is named by overriding ``tq_app``. It has no options and no hooks.
+"""The pytest plugin, which provides fixtures and has no options or hooks.
 
-@pytest.fixture
-def tq_app():
-    return app
+Override the ``tq_app`` fixture to return your app, then use ``tq_inline``, ``tq_memory_broker`` or ``tq_cluster``.
 """
 
 from __future__ import annotations
@@ -22,19 +20,19 @@ S = TypeVar("S", bound="Simulation")
 
 @pytest.fixture
 def tq_app() -> Any:
-    """The app of the fixtures below. Override it, in ``conftest.py`` or in a test module."""
+    """The ``App`` that the other tq fixtures run. Override this fixture in ``conftest.py`` or in a test module."""
     raise pytest.UsageError("write a fixture tq_app that returns your tq.App: the tq_... fixtures are made for it")
 
 
 @pytest.fixture
 def tq_seed() -> int:
-    """The seed of the fixtures below. Override it, or parametrize tests with it, to play other runs."""
+    """The random seed of the other tq fixtures, 0 by default. Override or parametrize it to get different runs."""
     return 0
 
 
 @pytest.fixture
 def tq_inline(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iterator[Inline]:
-    """``tq.testing.inline`` of ``tq_app``: tasks run when they are submitted."""
+    """An in-memory broker that runs the tasks of ``tq_app`` when they are submitted. See ``tq.testing.inline``."""
     from tq.testing import inline
 
     yield from _told(request, inline(tq_app, seed=tq_seed))
@@ -42,7 +40,7 @@ def tq_inline(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iter
 
 @pytest.fixture
 def tq_memory_broker(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iterator[MemoryBroker]:
-    """``tq.testing.memory_broker`` with a worker for ``tq_app``, which submits to it."""
+    """An in-memory broker that ``tq_app`` submits to, with one worker. See ``tq.testing.memory_broker``."""
     from tq.testing import memory_broker
 
     for broker in _told(request, memory_broker(seed=tq_seed)):
@@ -52,7 +50,7 @@ def tq_memory_broker(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) 
 
 @pytest.fixture
 def tq_cluster(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iterator[Cluster]:
-    """``tq.testing.cluster`` of three nodes with a worker for ``tq_app``, which submits to it."""
+    """A simulated three-node cluster that ``tq_app`` submits to, with one worker. See ``tq.testing.cluster``."""
     from tq.testing import cluster
 
     for nodes in _told(request, cluster(seed=tq_seed)):
@@ -61,7 +59,7 @@ def tq_cluster(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Ite
 
 
 def _told(request: pytest.FixtureRequest, made: AbstractContextManager[S]) -> Iterator[S]:
-    """What is made, with a line about it where the test fails, and without a second failure from its end."""
+    """Enter a simulation, add its seed to the test report, and skip its final checks if the test has failed."""
     failed = request.session.testsfailed
     with made as simulation:
         request.node.add_report_section("call", "tq", f"seed {simulation.seed}: override tq_seed to play another run")

@@ -1,4 +1,4 @@
-"""What ``memory_broker``, ``cluster`` and ``inline`` have in common: a world with clients and workers, and its end."""
+"""The base class of ``memory_broker``, ``cluster`` and ``inline``: clients, workers, virtual time and final checks."""
 
 from __future__ import annotations
 
@@ -33,12 +33,11 @@ ELECT_MS: Final = 30_000
 
 
 class Simulation:
-    """A context manager; made by the functions of ``tq.testing``.
+    """A simulated broker or cluster, used as a context manager. The functions of ``tq.testing`` create it.
 
     Attributes:
-        client: a ``tq.Client`` of it. Each of its calls lets the simulation go on until it is answered.
-        seed: the same one plays the same run, if the test does the same.
-        check: whether its end is judged.
+        seed: The random seed. The same seed and the same test produce the same run.
+        check: Whether tq's guarantees are verified at the end of the block.
     """
 
     def __init__(
@@ -51,7 +50,7 @@ class Simulation:
         check: bool = True,
         answers: Mapping[Any, Any] = {},
     ) -> None:
-        """See ``memory_broker``. Raises InvalidRequest."""
+        """Create a simulation of ``size`` nodes. ``memory_broker`` describes the other arguments."""
         if not LEASE_MIN <= lease <= 86_400:
             raise InvalidRequest.of("lease", lease, f"must be {LEASE_MIN:g} to 86,400 seconds")
         if start is not None and start.tzinfo is None:
@@ -114,7 +113,11 @@ class Simulation:
 
     @property
     def client(self) -> Client:
-        """Raises InvalidState before the block."""
+        """A ``Client`` that is connected to the simulation. Each call runs the simulation until the response arrives.
+
+        Raises:
+            InvalidState: The ``with`` block has not been entered.
+        """
         return self._simulated
 
     @property
@@ -124,19 +127,30 @@ class Simulation:
         return self._client
 
     def new_client(self, **options: Any) -> Client:
-        """Another one, with a connection of its own. options: ``timeout``,
-        ``reach``, ``middleware`` as of ``tq.Client``."""
+        """Return an additional ``Client`` with its own connection. It is closed when the simulation ends.
+
+        Args:
+            **options: ``timeout``, ``reach`` and ``middleware``, as for ``Client``.
+        """
         client = self._new_client(**options)
         self._stack.callback(client.close)
         return client
 
     @property
     def async_client(self) -> AsyncClient:
-        """``client`` for coroutines, on trio and on asyncio. Raises InvalidState before the block."""
+        """An ``AsyncClient`` that is connected to the simulation, for trio or asyncio.
+
+        Raises:
+            InvalidState: The ``with`` block has not been entered.
+        """
         return self._simulated.async_client
 
     def new_async_client(self, **options: Any) -> AsyncClient:
-        """``new_client`` for coroutines: ``async with broker.new_async_client() as client``."""
+        """Return an additional ``AsyncClient``, for use as ``async with broker.new_async_client() as client``.
+
+        Args:
+            **options: ``timeout``, ``reach`` and ``middleware``, as for ``Client``.
+        """
         client = self._new_client(**options)
         self._stack.callback(client.close)
         return client.async_client
@@ -145,7 +159,14 @@ class Simulation:
         return SimulatedClient(self._world, self._history, **options)
 
     def use(self, app: Any) -> None:
-        """Let the app submit to this broker, until this is over. Raises ConfigError: it is none."""
+        """Send an app's requests to this simulation until it ends, without starting a worker.
+
+        Args:
+            app: The ``App`` to redirect.
+
+        Raises:
+            ConfigError: ``app`` is not an ``App``.
+        """
         if not hasattr(app, "use"):
             raise ConfigError(f"{app!r} is no App: give what App() made")
         self._stack.enter_context(app.use(self.client))
@@ -153,9 +174,20 @@ class Simulation:
     def worker(
         self, app: Any, *, queues: Iterable[str] | None = None, concurrency: int = 4, name: str | None = None
     ) -> Worker:
-        """Start a worker for an ``App`` or a ``Handlers``. It runs whenever the simulation goes on.
+        """Start a simulated worker, which runs tasks whenever the simulation advances.
 
-        queues: all that the app's tasks name, unless given. Raises ConfigError, ResourceFailed.
+        Args:
+            app: The ``App`` or ``Handlers`` whose tasks to run.
+            queues: The queues to take tasks from. Defaults to all queues that the app's tasks declare.
+            concurrency: The maximum number of tasks that the worker runs concurrently.
+            name: The worker's name. Defaults to ``worker-1``, ``worker-2`` and so on.
+
+        Returns:
+            A ``Worker`` that the test can kill, freeze or stop.
+
+        Raises:
+            ConfigError: The name is already in use, or the app's tasks, middleware or resources are misconfigured.
+            ResourceFailed: A resource's factory raised an exception.
         """
         name = name or f"worker-{len(self._workers) + 1}"
         if name in self._world.hosts or name == "client" or any(name == other.name for other in self._workers):
@@ -168,7 +200,15 @@ class Simulation:
         return worker
 
     def run(self, app: Any, **options: Any) -> Worker:
-        """``use`` and ``worker``."""
+        """Send an app's requests to this simulation and start a worker for it. This combines ``use`` and ``worker``.
+
+        Args:
+            app: The ``App`` to run.
+            **options: ``queues``, ``concurrency`` and ``name``, as for ``worker``.
+
+        Returns:
+            The new ``Worker``.
+        """
         self.use(app)
         return self.worker(app, **options)
 
@@ -176,30 +216,49 @@ class Simulation:
 
     @property
     def now(self) -> datetime:
-        """The virtual time."""
+        """The current virtual time, as a timezone-aware ``datetime``."""
         return self._start + timedelta(milliseconds=self._world.now_ms)
 
     def advance(self, seconds: float) -> None:
-        """Let so much time pass, and all happen that is due meanwhile."""
+        """Advance the virtual clock, and run everything that becomes due in that time.
+
+        Args:
+            seconds: The number of virtual seconds to advance.
+
+        Raises:
+            InvalidRequest: ``seconds`` is negative, too large or not a number.
+        """
         if not isinstance(seconds, (int, float)) or not 0 <= seconds < 1e10:
             raise InvalidRequest.of("seconds", seconds, "must be a number, 0 or more")
         self._world.drive(lambda: False, seconds)
 
     def run_until_idle(self, timeout: float = IDLE_S) -> None:
-        """Run what can run now, to its end: no task is ready, no handler runs. What waits for a later time still does.
+        """Run the simulation until no task is running or ready for a worker. Tasks scheduled for later keep waiting.
 
-        timeout: in virtual seconds. Raises WaitTimeout.
+        Args:
+            timeout: The limit in virtual seconds. Defaults to one hour.
+
+        Raises:
+            WaitTimeout: The simulation was still busy after ``timeout``.
         """
         self._drive(self._is_idle, timeout, "idle")
 
     def run_until_done(self, timeout: float = 10 * IDLE_S) -> None:
-        """Run until all tasks have ended, over delays and retries, but for questions that nobody waits for any more.
-        Raises WaitTimeout, which says what has not."""
+        """Run the simulation until all tasks have finished, advancing the clock through delays and retries.
+
+        Open promises that no task is waiting for are ignored.
+
+        Args:
+            timeout: The limit in virtual seconds. Defaults to ten hours.
+
+        Raises:
+            WaitTimeout: Some tasks were unfinished after ``timeout``. The message counts them by state.
+        """
         self._drive(self._is_done, timeout, "done")
 
     @property
     def errors(self) -> list[tuple[str, BaseException]]:
-        """What handlers raised, as ``(task id, exception)``, the newest last. The objects, not their texts."""
+        """The exception objects that tasks have raised, as ``(task ID, exception)`` pairs, oldest first."""
         return list(self._world.errors)
 
     def _drive(self, is_done: Callable[[], bool], timeout: float, what: str) -> None:

@@ -1,8 +1,7 @@
-"""A worker in a simulated world: the product's core, its middleware and resources;
-handlers run where ``world.py`` says.
+"""A simulated worker, which uses the real worker core, middleware and resources. ``world.py`` runs its handlers.
 
-It has two lines to the cluster, as a real one: one for claims and outcomes, one for heartbeats. Handlers that ask for a
-process of their own run as plain ones.
+Like a real worker, it has one connection for claims and outcomes and another for heartbeats. Handlers with
+``executor="process"`` run in the test's process, like other ``def`` handlers.
 """
 
 from __future__ import annotations
@@ -62,12 +61,15 @@ class Writes:
 
 
 class Worker:
-    """Made by ``worker()`` of a simulated broker or cluster, and running until then or until it is told to end.
+    """A simulated worker that a test can kill, freeze or stop.
+
+    The ``worker`` and ``run`` methods of a simulated broker or cluster create it. It runs until you stop it or the
+    simulation ends.
 
     Attributes:
-        name: also for ``partition``.
-        is_up: False once it was killed or has stopped.
-        notes: what a real worker logs: ``(event, values)``, the newest last.
+        name: The worker's name, which ``Cluster.partition`` also accepts.
+        is_up: False after the worker has been killed or stopped.
+        notes: The last 1,000 events that a real worker would have logged, as ``(event, fields)`` pairs, oldest first.
     """
 
     def __init__(
@@ -119,19 +121,23 @@ class Worker:
 
     @property
     def running(self) -> list[str]:
-        """Ids of the tasks whose handlers run."""
+        """The IDs of the tasks that this worker is running."""
         return [job.context.id for job in self.core.jobs.running.values()]
 
     @property
     def stats(self) -> dict[str, int]:
-        """Counts since it began: claimed, completed, failed, stopped, stale ..."""
+        """The worker's counters since it started, such as ``claimed``, ``completed``, ``failed`` and ``stopped``."""
         return attrs.asdict(self.core.stats())
 
     def kill(self, when: Literal["now", "handled"] = "now") -> None:
-        """As kill -9: what it held is given to another worker when its lease is over, and counts as a crash.
+        """Kill the worker, like ``kill -9``.
 
-        when: "now", from within one of its handlers too, which is left at this point; "handled": when its next handler
-        has ended, before the broker hears of it. So all that the handler did is done, and will be done again.
+        When its leases expire, its tasks count as crashed and become available to other workers.
+
+        Args:
+            when: ``"now"`` kills the worker immediately. If one of its own ``def`` tasks makes the call, that task
+                stops there. ``"handled"`` kills the worker after its next task function returns or raises, but before
+                the broker receives the outcome. The task then runs again, which tests whether it is idempotent.
         """
         if when == "handled":
             self._dies_with = "handled"
@@ -142,14 +148,19 @@ class Worker:
             raise Stopped
 
     def freeze(self) -> None:
-        """As kill -STOP: nothing leaves it and nothing is read, until ``thaw``. Handlers begin no more."""
+        """Pause the worker until ``thaw``, like SIGSTOP. It sends and receives nothing, and starts no tasks."""
         self._is_frozen = True
 
     def thaw(self) -> None:
+        """Resume a worker that was paused with ``freeze``, like SIGCONT."""
         self._is_frozen = False
 
     def stop(self) -> None:
-        """As SIGTERM: claim no more, end what runs (DRAIN_S seconds at most), say good-bye."""
+        """Shut the worker down gracefully, like SIGTERM.
+
+        The worker stops claiming tasks, gives the running ones up to 30 virtual seconds to finish, and closes its
+        session.
+        """
         if not self.is_up:
             return
         self.core.drain()
@@ -158,7 +169,7 @@ class Worker:
         self._end()
 
     def close(self) -> None:
-        """Be gone, without a word."""
+        """Kill the worker and release its resources when the simulation ends."""
         if self.is_up:
             self._die()
         for loop, held in self._held:
@@ -180,17 +191,17 @@ class Worker:
 
     @property
     def is_idle(self) -> bool:
-        """Nothing runs, nothing is to be reported, and it waits for more; or it is none that ever will."""
+        """Whether the worker is connected with nothing to run or report. Also true if it is frozen or down."""
         if not self.is_up or self._is_frozen:
             return True
         return self.core.session is not None and not self.core.jobs.running and not self.core.stats().unreported
 
     def could_take(self, machine: Machine) -> bool:
-        """A task is ready for it."""
+        """Return whether a task that this worker can run is ready."""
         return self.is_up and not self._is_frozen and machine.has_ready(self._queues, self._types)
 
     def has_leases(self, held: Mapping[bytes, int]) -> bool:
-        """The leader has given it tasks; it may not know it yet."""
+        """Return whether the leader has assigned tasks to this worker, even if the worker has not received them yet."""
         if not self.is_up or self._is_frozen or self.core.session is None:
             return False
         return bool(held.get(self.core.session))

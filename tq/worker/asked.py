@@ -1,7 +1,4 @@
-"""How a handler asks for a resource: by the default of a parameter. ``resources`` says what becomes of it.
-
-def send(to: str, db: Pool = resource("db")) -> int: ...
-"""
+"""``resource``, the parameter default by which a task requests a resource. ``tq.worker.resources`` creates them."""
 
 from __future__ import annotations
 
@@ -29,7 +26,20 @@ class Asked:
 
 
 def resource(name: str | None = None) -> Any:
-    """As the default of a parameter: fill it with the resource ``name``, by default the parameter's own name."""
+    """Mark a task parameter for dependency injection. Use the returned marker as the parameter's default.
+
+    The worker passes the resource that was registered with ``App.resource``, and the parameter is not serialized. When
+    you call the function directly, as in a unit test, pass the value yourself.
+
+    Args:
+        name: The resource's name. Defaults to the parameter's name.
+
+    Example:
+        ```python
+        @app.task
+        def count_orders(db: Pool = resource("db")) -> int: ...
+        ```
+    """
     return Asked(name)
 
 

@@ -1,8 +1,8 @@
-"""What a handler may know of its task and of its attempt, and ``current()``, which finds it from anywhere below it.
+"""``Context``, which describes the running task and attempt, and ``current()``, which returns it.
 
-``current()`` goes by a context variable, which the frame round the handler sets in a context of the job's own
-(see ``frame``): so it is right in threads, child processes, trio and asyncio, in the tasks a handler starts there, and
-in what it runs by ``to_thread`` of trio, asyncio or anyio. A bare ``threading.Thread`` begins with an empty context.
+``current()`` reads a context variable that is set separately for each attempt (see ``tq.worker.executors.frame``). It
+therefore works in every executor, in the trio and asyncio tasks that a handler starts, and in functions run through
+``to_thread`` of trio, asyncio or anyio. A plain ``threading.Thread`` starts with an empty context.
 """
 
 from __future__ import annotations
@@ -97,24 +97,29 @@ class Teller(Protocol):
 
 
 class Context:
-    """Handed to each handler beside the payload.
+    """Information about the running task and its current attempt, with methods for progress and checkpoints.
+
+    Get it with ``current()``. Middleware and low-level handlers receive it as an argument. The worker sets
+    ``cancelled`` and ``lost`` while the task is running, and you can read them from any thread.
 
     Attributes:
-        id: of the task, text of a UUID.
-        type, queue: of the task.
-        attempt: number of this attempt, from 1; attempts that crashed or were given back are not counted.
-        max_attempts: how many there may be.
-        crashes: how often the task was lost with its worker before.
-        fence: rises with every grant, over all tasks; check it at your own resource to refuse an older attempt.
-        deadline: Unix time in seconds at which the task is given up, or None.
-        headers: text to text, as submitted.
-        content_type: of the payload, as submitted.
-        order_key: of the task, or None. What a handler returns runs in its turn, and cannot have the same one.
-        cancelled: the handler should end: its task was cancelled, timed out or is lost, or the worker quits.
-        lost: another worker may have the task by now; the outcome of this attempt will be refused.
-        checkpoint_data: what this attempt, or an earlier one, has kept last with ``checkpoint``; None: nothing.
-
-    ``cancelled`` and ``lost`` are set by the worker while the handler runs; reading them is safe from any thread.
+        type: The task type, which is the name that the function was registered under.
+        queue: The name of the task's queue.
+        attempt: The number of this attempt, starting at 1. Attempts that crashed or were released are not counted.
+        max_attempts: The maximum number of attempts.
+        crashes: How many times the task has been lost because its worker died or became unreachable.
+        fence: The fencing token, which increases each time any task is assigned to a worker. Store it with your writes
+            to reject those of an older attempt.
+        deadline: The Unix timestamp at which the task fails permanently, or None if it has no deadline.
+        headers: The string metadata that was submitted with the task.
+        content_type: The content type of the task's payload.
+        order_key: The task's ordering key, or None. A workflow that the task returns runs in the task's position in
+            that order, and must not use the same key.
+        cancelled: Whether the function should stop, because the task was cancelled, timed out or lost its lease, or
+            because the worker is exiting.
+        lost: Whether this attempt has lost its lease. Another worker may be running the task, and the broker will
+            reject this attempt's outcome.
+        checkpoint_data: The data that this or an earlier attempt last saved with ``checkpoint``, or None.
     """
 
     __slots__ = (
@@ -141,9 +146,11 @@ class Context:
         gives_up: GivesUp | None = None,
         remembered: list[Any] | None = None,
     ) -> None:
-        """gives_up: of the handler. remembered: by earlier attempts, as the grant has it.
-        channel: None: this is no worker (a test, say): progress goes nowhere,
-        checkpoints stay here."""
+        """Create the context of one attempt.
+
+        ``gives_up`` is the handler's predicate for permanent errors, and ``remembered`` is the step history of earlier
+        attempts. Without a ``channel``, as in a unit test, progress is discarded and checkpoints stay in memory.
+        """
         self.id_bytes = id_bytes
         self.type = type
         self.queue = queue
@@ -175,33 +182,47 @@ class Context:
 
     @property
     def scheduled_at(self) -> float | None:
-        """Of a run of a schedule: the time that it is for, in Unix seconds; it may have begun later. None: no schedule
-        submitted it."""
+        """The Unix timestamp for which a cron schedule planned this run, or None if no schedule submitted the task.
+
+        The task may have started later than this time.
+        """
         at_ms = self.headers.get(CRON_TIME_HEADER, "")
         return int(at_ms) / 1000 if at_ms.isascii() and at_ms.isdigit() else None
 
     @property
     def id(self) -> str:
+        """The task's ID, as a UUID string. It is the same in every attempt."""
         return str(uuid.UUID(bytes=self.id_bytes))
 
     @property
     def step_id(self) -> str:
-        """A UUID for what the step does that runs here: the same each time that it is tried, so other systems can tell
-        by it that they have done it already. In an undo it is that of the step which it undoes, elsewhere the
-        task's id."""
+        """A UUID string that identifies the running step and stays the same when the step runs again.
+
+        Pass it to external systems as an idempotency key. In a compensation (an ``undo`` task), it is the ID of the
+        step being compensated. Anywhere else outside a step, it is the task's ID.
+        """
         step = STEP.get()
         return self.headers.get(STEP_HEADER, self.id) if step is None else str(uuid.UUID(bytes=step()))
 
     @property
     def is_rerun(self) -> bool:
-        """The function passes steps that an earlier run has done, and does nothing new yet: what it logs now was
-        logged before."""
+        """Whether the task is replaying steps that an earlier run has already completed.
+
+        Check it to avoid writing the same log lines again on every replay.
+        """
         return self.memory is not None and self.memory.is_rerun
 
     def wait_cancelled(self, timeout: float) -> bool:
-        """Block this thread until the handler should end, at most ``timeout`` seconds. Whether it should.
+        """Block the calling thread until ``cancelled`` is set or the timeout elapses.
 
-        Not for ``async def`` handlers, which are cancelled where they await.
+        Use it in place of ``time.sleep``, which a cancellation cannot interrupt. Do not call it in an ``async def``
+        task: those are cancelled at their ``await`` expressions.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            True if the function should stop, or False if the timeout elapsed first.
         """
         event = self._event
         if event is None:
@@ -213,9 +234,13 @@ class Context:
         return self.cancelled
 
     def will_retry(self, error: BaseException) -> bool:
-        """Whether the task runs again if this attempt ends by ``error``. Only a lost lease or a cancel can change that.
+        """Return whether the task will run again if this attempt ends with the given exception.
 
-        For middleware that reports what nobody will mend by itself.
+        Middleware can use this to report only permanent failures. A later cancellation or a lost lease can still change
+        the outcome.
+
+        Args:
+            error: The exception that the task raised.
         """
         outcome, body = raised(error, self.gives_up)
         if self.memory is not None and self.memory.waits.aside is not None:
@@ -225,30 +250,39 @@ class Context:
 
     @property
     def parents(self) -> tuple[Parent, ...]:
-        """The tasks that this one depends on and takes from, each with its result or its error: a result that is an
-        argument, too, and the error that an ``on_failure`` is there for."""
+        """The tasks that pass their result or error to this task, as ``Parent`` objects.
+
+        An ``on_failure`` task finds the error that triggered it here. Results that are passed as arguments are listed
+        too.
+        """
         return () if self.inputs is None else self.inputs.parents()
 
     @property
     def group(self) -> OwnGroup:
-        """The group that the task is in: ``current().group.submit(count.task(path))``
-        adds to it, also when it is closed."""
+        """The group that this task belongs to, for adding members while the task is running.
+
+        ``current().group.submit(count.task(path))`` adds a member even if the group is closed to other callers.
+        """
         return OwnGroup((self.id_bytes, self.fence))
 
     def wait_by(self, event: Any) -> None:
-        """The worker's side, where time is not the machine's: wait on ``event``, which plays a ``threading.Event``."""
+        """Make ``wait_cancelled`` use this replacement for ``threading.Event``, so that it follows virtual time."""
         self._event = event
 
     def progress(self, done: float, total: float | None = None, note: str | None = None) -> None:
-        """Say how far the task is: ``done`` of ``total``, in whatever unit, and a few words.
+        """Report the task's progress, which ``tq status`` and ``TaskInfo.progress`` show while the task is running.
 
-        It costs little, so say it as often as you like: a few times a second the last word goes to the broker, which
-        shows it with the task while it runs. It is not stored; a word may be lost. A note is cut at 256 characters, and
-        what is no character in it (half of a surrogate pair, as in the name of a file that is no UTF-8) becomes "?".
-        Any thread may call this.
+        The call is cheap and safe from any thread, so you can make it as often as you like. The worker sends only the
+        latest report, a few times per second. Reports are not stored and can be lost.
+
+        Args:
+            done: The amount of work done so far, in any unit.
+            total: The total amount of work in the same unit, if known.
+            note: A short status message. It is truncated to 256 characters, and invalid characters (lone surrogates)
+                are replaced with ``?``.
 
         Raises:
-            InvalidRequest: a number is negative, above 2**53, or none.
+            InvalidRequest: ``done`` or ``total`` is not a number from 0 to ``2**53``.
         """
         self.aside.word = (
             _number("done", done),
@@ -259,38 +293,55 @@ class Context:
             self.channel.tell(self)
 
     def stream(self, part: Any) -> None:
-        """Hand ``part`` of the result to those who listen at the moment (``handle.stream()``): the words of a language
-        model, say. Any value that a task may return.
+        """Send a partial result, such as a language model's next token, to callers of ``TaskHandle.stream``.
 
-        It never waits, and nothing is stored: a part may be lost. Outside of a worker it leads nowhere. Any thread may
-        call this.
+        The call never blocks and is safe from any thread. Partial results are not stored: they reach only the current
+        listeners and can be lost. Outside a worker, the call does nothing.
+
+        Args:
+            part: Any value that a task could return.
 
         Raises:
-            InvalidRequest: it cannot be carried. PayloadTooLarge: it has more than 4 MiB.
+            InvalidRequest: The value cannot be serialized.
+            PayloadTooLarge: The serialized value exceeds 4 MiB.
         """
         if self.teller is not None and not forks.is_copy():
             self.teller.tell(self, part)
 
     def checkpoint(self, data: bytes | None) -> None:
-        """Keep ``data``, at most 64 KiB, for the next attempt at this task, should
-        there be one; None: nothing any more.
+        """Save data from which a later attempt can resume, and block until the cluster has stored it.
 
-        Blocks until it is durable. The next attempt, after a failure, a crash, a snooze or a change of leader, finds it
-        in ``checkpoint_data``; when the task has ended it is dropped. For handlers that run in a thread or a process;
-        ``async def`` ones await ``acheckpoint``.
+        After a failure, a crash, a snooze or a leader change, the next attempt finds the data in ``checkpoint_data``.
+        Each checkpoint replaces the previous one, and it is deleted when the task finishes. In an ``async def`` task,
+        use ``acheckpoint``.
+
+        Args:
+            data: Up to 64 KiB of bytes, or None to delete the checkpoint.
 
         Raises:
-            PayloadTooLarge, InvalidRequest: it cannot be kept.
-            StaleFence: the attempt is over; another one may run.
+            InvalidRequest: ``data`` is neither bytes nor None, or the call was made on an event loop.
+            PayloadTooLarge: ``data`` exceeds 64 KiB.
+            StaleFence: This attempt has lost its lease, and another attempt may be running.
+
+        Example:
+            ```python
+            ctx = current()
+            for page in range(int(ctx.checkpoint_data or b"0"), page_count):
+                import_page(page)
+                ctx.checkpoint(str(page + 1).encode())
+            ```
         """
         saving.save(self, data)
 
     def acheckpoint(self, data: bytes | None) -> Awaitable[None]:
-        """``checkpoint`` to be awaited, on trio and asyncio. If the await is cancelled, it may be kept or not."""
+        """Save a checkpoint from a trio or asyncio coroutine. See ``checkpoint``.
+
+        If the ``await`` is cancelled, the checkpoint may or may not have been saved.
+        """
         return saving.asave(self, data)
 
     def has_submitted(self, noted: Noted) -> None:
-        """For the case that the function has a step later: then its next run must not submit that again."""
+        """Record a submission, so that a replay does not repeat it if the task later runs a step. Called by tq."""
         with _MAKING:
             if self.submitted is None:
                 self.submitted = []
@@ -303,7 +354,7 @@ class Context:
             return submitted or []
 
     def remembering(self) -> Memory:
-        """What the task remembers; made when the first step asks for it. Raises Snooze: no broker keeps it yet."""
+        """Return the step history, creating it on first use. Raises ``Snooze`` if the cluster cannot store one yet."""
         if self.memory is not None:
             return self.memory
         with _MAKING:
@@ -315,14 +366,14 @@ class Context:
 
     @property
     def aside(self) -> Aside:
-        """Made when it is asked for: most handlers say nothing on the way."""
+        """The attempt's progress, log lines and checkpoint waits. Created lazily, because most tasks have none."""
         if self._aside is None:
             self._aside = Aside()
         return self._aside
 
     @property
     def word(self) -> Word | None:
-        """Of progress, the last one."""
+        """The latest progress report, or None."""
         return None if self._aside is None else self._aside.word
 
     @property
@@ -330,7 +381,7 @@ class Context:
         return None if self._aside is None else self._aside.logged
 
     def cancel(self, *, lost: bool = False) -> None:
-        """The worker's side: tell the handler."""
+        """Notify the running function that it should stop. Called by the worker."""
         if lost:
             self.lost = True
         self.cancelled = True
@@ -406,10 +457,21 @@ def is_worker() -> bool:
 
 
 def current() -> Context:
-    """The context of the handler that runs here.
+    """Return the ``Context`` of the running task.
+
+    It works in the task function and in everything that the function calls, awaits or passes to ``to_thread``. It does
+    not work in a ``threading.Thread`` that you start yourself, so pass the context to that thread.
 
     Raises:
-        NotInHandler: none does.
+        NotInHandler: No task is running in this context.
+
+    Example:
+        ```python
+        @app.task
+        def sync_account(account: str) -> None:
+            ctx = current()
+            print(f"task {ctx.id}, attempt {ctx.attempt} of {ctx.max_attempts}")
+        ```
     """
     context = CURRENT.get(None)
     if context is None:

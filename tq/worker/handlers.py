@@ -1,16 +1,4 @@
-"""Handlers by task type: what a module offers to ``tq worker MODULE``.
-
-    from tq.worker.handlers import Handlers
-
-    HANDLERS = Handlers()
-
-    @HANDLERS.handler("thumbnail", executor="process")
-    def thumbnail(payload, ctx): ...
-
-A handler gets the payload and a Context, and returns bytes or None. ``def`` runs in a thread of the worker's pool,
-or in a process of its own; ``async def`` runs on the worker's event loop (trio) and must not block it, or with
-``executor="asyncio"`` on an asyncio loop, which has a thread to itself.
-"""
+"""The registry of handlers by task type, and the code that loads it for ``tq worker MODULE``."""
 
 from __future__ import annotations
 
@@ -63,13 +51,31 @@ class Handler:
 
 
 class Handlers:
-    """A table of handlers. The worker claims the types that are in it, so all others stay queued."""
+    """A registry of low-level handlers, which work with raw bytes instead of typed arguments.
+
+    Most programs use ``App`` instead. A handler is called with the payload and a ``Context``, and returns bytes or
+    None. ``tq worker MODULE`` looks for a registry named ``HANDLERS``, and claims only the task types that are
+    registered in it. Tasks of other types stay queued.
+
+    Example:
+        ```python
+        HANDLERS = Handlers()
+
+        @HANDLERS.handler("shout")
+        def shout(payload: bytes, ctx: Context) -> bytes:
+            return payload.upper()
+        ```
+    """
 
     def __init__(
         self, *, middleware: Sequence[Any] = (), resources: Mapping[str, Callable[..., Any]] | None = None
     ) -> None:
-        """middleware: round each handler, the outermost first (see ``middleware``).
-        resources: name -> what makes it, for the handlers that ask for it (see ``resources``)."""
+        """Create an empty registry.
+
+        Args:
+            middleware: ``Middleware`` instances that wrap each attempt, outermost first.
+            resources: Factory functions for dependency injection, by resource name. See ``App.resource``.
+        """
         self.worker_middleware = list(middleware)
         self.resources = dict(resources or {})
         self._by_type: dict[str, Handler] = {}
@@ -85,13 +91,25 @@ class Handlers:
         asks: Mapping[str, str] | None = None,
         reads_pages: bool = False,
     ) -> None:
-        """Add one.
+        """Register the handler for a task type.
 
-        executor: by default "async" for ``async def``, else "thread". gives_up: called with what the handler raised;
-        True means that another attempt cannot succeed. asks: parameter -> resource; by default what the signature says.
+        Args:
+            type: The task type, 1 to 128 characters long.
+            function: The handler, which is called as ``function(payload, ctx)``.
+            executor: Where the handler runs. For a ``def`` function, ``"thread"`` (the default) or ``"process"``. For
+                an ``async def`` function, ``"async"`` (the default) or ``"asyncio"``. ``"async"`` uses the worker's own
+                trio loop, which the handler must not block. ``"asyncio"`` uses a loop in a separate thread.
+            content_type: The content type of the handler's result.
+            gives_up: A function that receives the handler's exception. It returns True, or a reason as a string, to
+                fail the task permanently instead of retrying it.
+            asks: The resources to inject, as a mapping from parameter name to resource name. By default, it is derived
+                from the parameters whose default is ``resource(...)``.
+            reads_pages: Whether the handler fetches its parent tasks' results itself, page by page. By default, the
+                worker fetches all of them before it calls the handler.
 
         Raises:
-            ConfigError: the type is taken or no name, or the executor does not fit the function.
+            ConfigError: The type is invalid or already registered, the content type is invalid, or the function is not
+                callable or does not match the executor.
         """
         if not 0 < len(type) <= limits.NAME_CHARS_MAX:
             raise ConfigError(f"task type {type!r}: must have 1 to {limits.NAME_CHARS_MAX} characters")
@@ -115,7 +133,7 @@ class Handlers:
         self.add(Handler(type, function, executor, content_type, gives_up, asks, reads_pages))
 
     def add(self, handler: Handler) -> None:
-        """One that was judged already."""
+        """Add a handler that has already been validated."""
         self._by_type[handler.type] = handler
 
     def handler(
@@ -126,7 +144,10 @@ class Handlers:
         content_type: str = "application/octet-stream",
         gives_up: GivesUp | None = None,
     ) -> Callable[[F], F]:
-        """``register`` as a decorator; the function stays as it is."""
+        """Return a decorator that registers a function as the handler for a task type and leaves it unchanged.
+
+        The arguments and exceptions are those of ``register``.
+        """
 
         def add(function: F) -> F:
             self.register(type, function, executor=executor, content_type=content_type, gives_up=gives_up)
@@ -135,11 +156,19 @@ class Handlers:
         return add
 
     def resource(self, name: str) -> Callable[[F], F]:
-        """As a decorator of what makes a resource. Raises ConfigError if the name is taken."""
+        """Return a decorator that registers a factory for a resource. See ``App.resource`` for an example.
+
+        Args:
+            name: The name by which handlers request the resource.
+
+        Raises:
+            ConfigError: Another resource has this name.
+        """
         return adding(self.resources, name)
 
     @property
     def types(self) -> list[str]:
+        """The registered task types, sorted by name."""
         return sorted(self._by_type)
 
     def get(self, type: str) -> Handler | None:

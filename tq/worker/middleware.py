@@ -1,31 +1,9 @@
-"""Middleware of workers: what is done before, after and around each attempt, for all handlers of a worker.
+"""Worker middleware: code that runs before, after and around each attempt.
 
-    class Timing(Middleware):
-        def around(self, ctx, call_next):
-            begun = time.monotonic()
-            try:
-                return call_next()
-            finally:
-                observe(ctx.type, time.monotonic() - begun)
+The worker wraps each handler in its middleware once, at startup. Without middleware, it calls the handlers directly.
 
-        async def around_async(self, ctx, call_next): ...      # the same for async def handlers
-
-    Handlers(middleware=[Timing(), Audit()])                   # or App(worker_middleware=[...])
-
-Theory. Each one is a layer round the handler: ``before``, ``around`` up to ``call_next()``, the next layer or at last
-the handler, the rest of ``around``, ``after``. The first of the list is the outermost. All run where the handler runs:
-in its thread, its child process, or on its loop, which ``before`` and ``after`` must not block. ``current()`` works in
-them. The layers are put round the functions once, at the start; a worker without middleware calls the bare handlers.
-
-- What ``before`` raises fails the attempt, and the layers and the handler below do not run. What ``after`` raises fails
-  it too, unless it has failed already: then that error stands, and the second is a note in its
-  traceback. Both are named (``MiddlewareFailed``). Verdicts (``Snooze``, ``RetryAfter``, ``Fatal``)
-  mean what they say wherever they are raised.
-- ``around`` may change the result, catch and raise. What it raises is the handler's error for all who look.
-- ``after`` of a layer runs if its ``before`` did not fail, whatever came after.
-
-Rejected: one ``around`` for both kinds (half of its calls would have to be awaited); silence where a middleware has
-``around`` and not ``around_async`` and a handler is ``async def`` (it would be left out and nobody told).
+``around`` and ``around_async`` are separate methods because only one of them can be awaited. A middleware that lacks
+the one that a handler needs is rejected at startup, since it would otherwise be skipped silently.
 """
 
 from __future__ import annotations
@@ -50,9 +28,12 @@ Function = Callable[[bytes, Context], Any]
 
 @attrs.frozen
 class Outcome:
-    """How an attempt ended, as a layer sees it: what the one below returned, or raised.
+    """The result or exception of an attempt, as passed to ``Middleware.after``.
 
-    error: a verdict too, and what stops a handler (``Stopped``, the loop's own cancel).
+    Attributes:
+        result: The value that the handler or the inner middleware returned, or None after an exception.
+        error: The exception that was raised, or None. This includes control-flow exceptions such as ``Snooze``,
+            ``Stopped`` and the event loop's cancellation exception.
     """
 
     result: Any = None
@@ -60,20 +41,75 @@ class Outcome:
 
 
 class Middleware:
-    """Derive from it, and write those methods that are needed."""
+    """The base class for code that runs before, after or around each attempt in a worker.
+
+    Override the methods that you need, and pass instances to ``App(worker_middleware=[...])``, outermost first. For
+    each middleware, the order is ``before``, then ``around`` (which calls the next middleware or the task), then
+    ``after``.
+
+    All methods run in the task's own thread, child process or event loop, and ``current()`` works in them. ``before``
+    and ``after`` must not block if the worker has ``async def`` tasks. Raising ``Snooze``, ``RetryAfter`` or ``Fatal``
+    has the same effect as in the task itself.
+
+    Example:
+        ```python
+        class LogErrors(Middleware):
+            def after(self, ctx: Context, outcome: Outcome) -> None:
+                if outcome.error is not None:
+                    print(f"{ctx.type} raised {outcome.error!r}")
+
+        app = App(worker_middleware=[LogErrors()])
+        ```
+    """
 
     def before(self, ctx: Context) -> None:
-        """The attempt begins."""
+        """Run code before each attempt.
+
+        An exception fails the attempt with ``MiddlewareFailed``. The task, the inner middleware and this middleware's
+        ``after`` then do not run.
+
+        Args:
+            ctx: The attempt's context.
+        """
 
     def after(self, ctx: Context, outcome: Outcome) -> None:
-        """It has ended."""
+        """Run code after each attempt, whatever its outcome, provided that ``before`` did not raise.
+
+        An exception fails the attempt with ``MiddlewareFailed``. If the attempt has already failed, the original error
+        is kept and the new one is added to it as a note.
+
+        Args:
+            ctx: The attempt's context.
+            outcome: The attempt's result or exception.
+        """
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
-        """Run ``call_next()`` and return what it returned, or something else. For ``def`` handlers."""
+        """Wrap each attempt of a ``def`` task.
+
+        You can replace the result, catch exceptions or raise your own. An exception counts as the task's own error. If
+        the worker also has ``async def`` tasks, you must override ``around_async`` too.
+
+        Args:
+            ctx: The attempt's context.
+            call_next: A function without arguments that runs the inner middleware and the task.
+
+        Returns:
+            The attempt's result, usually the value of ``call_next()``.
+        """
         return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        """The same for ``async def`` handlers: ``await call_next()``."""
+        """Wrap each attempt of an ``async def`` task.
+
+        This is the asynchronous form of ``around``. If the worker also has ``def`` tasks, you must override both.
+
+        Args:
+            ctx: The attempt's context.
+            call_next: An async function without arguments that runs the inner middleware and the task.
+
+        Returns:
+            The attempt's result, usually the value of ``await call_next()``.
+        """
         return await call_next()
 
 
@@ -124,7 +160,7 @@ def notifier(layers: Sequence[Middleware]) -> OnFailure | None:
 
 
 class MiddlewareFailed(Exception):
-    """A middleware raised; its own error is the cause."""
+    """The error of an attempt whose middleware raised in ``before`` or ``after``. ``__cause__`` is the original."""
 
 
 def check(layers: Sequence[Any], handlers: Handlers) -> None:

@@ -1,31 +1,25 @@
-"""Resources: what handlers need and a worker makes once, such as a pool of connections or a loaded model.
+"""Dependency injection: resources that a worker creates once and passes to handlers, such as a connection pool.
 
-    @app.resource("db")                                       # or App(resources={"db": make_db}); Handlers has both too
-    def make_db() -> Iterator[Pool]:
-        pool = Pool("postgres://...")
-        yield pool                                            # the handlers' time
-        pool.close()
+A parameter requests a resource through its default value (``db: Pool = resource("db")``). Type checkers then know the
+parameter's type and let callers omit it. A marker in the annotation would force callers to pass the argument, and a
+lookup by name would lose the type.
 
-    @app.task
-    def send(to: str, db: Pool = resource("db")) -> int: ...  # filled by the worker, no part of the payload
+A factory is a ``def`` or ``async def`` function, optionally decorated with ``contextlib``'s decorators. It returns the
+resource, or yields it once and cleans up after the ``yield``. A returned value is never entered as a context manager,
+because ``with`` starts a transaction on some objects and closes others.
 
-Theory. A parameter asks for a resource by its default, because this way a type checker lets callers leave it off,
-and knows what the handler gets. What makes one is a function: it returns the thing, or yields it once and closes it
-behind the ``yield`` (``def`` or ``async def``, bare or under ``contextlib``'s decorators). What it returns is never
-entered as a context manager by itself: ``with`` means a transaction for one thing and its end for another.
+The handlers that request a resource determine where it is created:
 
-Where one is made follows from who asks, once in each place:
-- ``def`` is made on the worker's main thread, before its loop runs, for threads and coroutines alike; and in each child
-  process for the handlers that run there. If only those ask for it, the worker itself does not make it.
-- ``async def`` is made on the loop of the handlers that ask for it. They must all be on trio, or all on asyncio.
-- What nobody asks for is made in the worker: it was registered for what it does.
+- A ``def`` factory runs on the worker's main thread before the event loop starts, for threads and coroutines alike. It
+  also runs in each child process whose handlers request the resource. If only those handlers request it, the main
+  process does not create it.
+- An ``async def`` factory runs on the event loop of the handlers that request it. They must all use trio, or all use
+  asyncio.
+- A resource that no handler requests is still created in the worker, for its side effects.
 
-They are made in their order and closed in reverse: ``def`` before ``async def``, which is closed first. All of them are
-there before the worker opens a session. One that cannot be made stops the worker, which has claimed nothing.
-
-Rejected: a marker in the annotation (callers would have to pass the argument, says the type checker); looking them up
-by name in the context (no types); making them when they are first used (the failure comes after the claim, and again
-with each task).
+Resources are created in registration order, ``def`` factories before ``async def`` ones, and closed in reverse order.
+All of them exist before the worker opens a session. A failing factory therefore stops the worker before it claims a
+task, whereas lazy creation would fail every claimed task.
 """
 
 from __future__ import annotations

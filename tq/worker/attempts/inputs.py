@@ -1,7 +1,7 @@
-"""What a handler gets of the tasks that its own one depends on: their results, or their errors.
+"""The results and errors that a task receives from its dependencies.
 
-Some of it comes with the grant, the rest is asked for on the way that checkpoints go (``saving.py``): before the
-handler begins, or, if it reads page by page, while it runs.
+The first page arrives with the task. The worker fetches the rest through the same channel as checkpoints
+(``saving.py``), either before the handler starts or, if the handler reads page by page, while it is running.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ Got = Callable[[Page | TqError], None]
 
 @attrs.frozen
 class Parent:
-    """A task that this one depends on, and takes from.
+    """A finished dependency that passes its result or error to the current task. See ``Context.parents``.
 
     Attributes:
-        id: text of a UUID.
-        state: in which it ended: ``completed``, ``dead``, ``cancelled`` or ``expired``.
-        result: of a completed one, in bytes; and its content_type.
-        error: why it did not complete; None if it did.
-        parameter: which one gets the result; empty: none.
+        id: The dependency's task ID, as a UUID string.
+        state: Its final state: ``"completed"``, ``"dead"``, ``"cancelled"`` or ``"expired"``.
+        result: Its serialized result, or None if it did not complete.
+        content_type: The content type of ``result``.
+        error: The reason why it did not complete, or None if it completed.
+        parameter: The name of the current task's parameter that receives the result, or an empty string if none does.
     """
 
     id: str

@@ -1,5 +1,4 @@
-"""The group that the task of a handler is in. Only from within can members be added to a
-closed group, and only while the task runs."""
+"""Access to the running task's own group. Only a running member can add members to a closed group."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ class AsyncCall(Protocol[H_co]):
 
 
 class OwnGroup:
-    """``current().group``: the group that the task of this handler is in."""
+    """The group that the running task belongs to, as returned by ``current().group``."""
 
     __slots__ = ("_task",)
 
@@ -31,17 +30,23 @@ class OwnGroup:
         self._task = task
 
     def submit(self, call: Call[H]) -> H:
-        """Submit ``task.task(...)``, or a workflow, as one more member. Returns what its ``submit`` does.
+        """Submit a call as an additional member of the running task's group.
 
-        The group ends later then, and its results have this one's, too. What this attempt has added stays, also if it
-        fails: to add the same only once, give it an ``idempotency_key``, or have a step before it.
+        The group then waits for the new member and includes its result. The member stays in the group even if this
+        attempt fails. To keep a retry from adding it again, give it an ``idempotency_key``, or run a step before this
+        call. This method also raises the exceptions of ``Workflow.submit``.
+
+        Args:
+            call: A call prepared with ``task.task(...)``, or any other workflow.
+
+        Returns:
+            The handle that the call's own ``submit`` would return.
 
         Raises:
-            InvalidState: the task is in no group, or the group was cancelled, or this attempt is over.
-            And what ``submit`` does.
+            InvalidState: The task is not in a group, the group was cancelled, or this attempt has ended.
         """
         return call.submit_by(self._task)
 
     def asubmit(self, call: AsyncCall[H]) -> Awaitable[H]:
-        """``submit`` from a coroutine."""
+        """Submit an additional member of the group from a coroutine. See ``submit``."""
         return call.asubmit_by(self._task)
