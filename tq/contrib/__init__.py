@@ -1,2 +1,1 @@
-"""For programs that use other things, too: Celery, FastAPI, Django, OpenTelemetry. Each
-module says what has to be installed."""
+"""Integrations with Celery, Django, FastAPI, OpenTelemetry and other libraries. Each lists what it requires."""

@@ -1,20 +1,21 @@
-"""The shape of Celery's calls, on tq: for moving a program over one task at a time.
+"""A Celery-compatible API on top of tq, for porting an application one task at a time.
 
-    from tq.contrib.celery import Celery
+```python
+from tq.contrib.celery import Celery
 
-    app = Celery("shop", broker="127.0.0.1:7379")
+app = Celery("shop", broker="127.0.0.1:7379")
 
-    @app.task(bind=True, max_retries=3)
-    def charge(self, order, amount=1): ...
+@app.task(bind=True, max_retries=3)
+def charge(self, order, amount=1): ...
 
-    charge.delay(4711)
-    charge.apply_async((4711,), {"amount": 2}, countdown=60).get(timeout=10)
+charge.delay(4711)
+charge.apply_async((4711,), {"amount": 2}, countdown=60).get(timeout=10)
+```
 
-Nothing of Celery is needed. What stands here does as Celery does; what tq has not (rate limits per task) or does
-otherwise on purpose (pickle) is refused by name, never taken and ignored. docs/celery.md has the whole list.
+Celery does not have to be installed. The supported calls behave as they do in Celery. Unsupported features, such as
+pickle and per-task rate limits, raise an error that names them instead of being ignored. docs/celery.md lists them.
 
-One thing differs whatever one says: a task runs **at least** once, as with
-``acks_late`` and ``task_reject_on_worker_lost``.
+Tasks always run at least once, as with Celery's ``acks_late`` and ``task_reject_on_worker_lost``.
 """
 
 from __future__ import annotations
@@ -92,11 +93,11 @@ def _instead(name: str) -> str:
 
 
 class NotHere(Unsupported, AttributeError):
-    """A name that Celery has and this has not."""
+    """The attribute exists in Celery, but tq's compatibility API does not provide it."""
 
 
 class Shaped:
-    """Like something of Celery's, with a part of its names."""
+    """A base class for partial equivalents of Celery's classes. A missing attribute raises ``NotHere`` with a hint."""
 
     _theirs = "Celery"
 
@@ -125,11 +126,11 @@ if not TYPE_CHECKING:  # who checks types is told by them
 
 
 class MaxRetriesExceededError(Exception):
-    """``self.retry()`` in the last attempt, without an exception of its own."""
+    """``self.retry()`` was called without ``exc`` after the task had used all of its retries."""
 
 
 class _Inner(App):
-    """The App of a Celery, which stands in a module for it."""
+    """The ``App`` inside a ``Celery`` object. It is pickled as a reference to that object's ``tq`` attribute."""
 
     def __init__(self, outer: Celery, brokers: str | None) -> None:
         super().__init__(brokers)
@@ -140,17 +141,22 @@ class _Inner(App):
 
 
 class Celery(Shaped, Shared):
-    """An ``App`` in the shape of Celery's. ``tq worker MODULE`` runs it,
-    ``tq.testing`` takes it; ``tq`` is the App itself.
+    """A tq app with the interface of Celery's ``Celery`` class.
+
+    Run it with ``tq worker MODULE``, or pass it to the ``tq.testing`` helpers. Its ``tq`` attribute is the underlying
+    ``App``.
 
     Args:
-        main: as in Celery, a name; tasks are named after their modules anyway.
-        broker: ``"host:port,..."``; ``TQ_BROKERS``, then ``127.0.0.1:7379`` unless given.
-        task_default_queue: where tasks wait that name no queue.
-        priorities: whose direction 0 to 9 have: with ``rabbitmq`` 9 is first, with ``redis`` 0.
+        main: The app's name, as in Celery. It does not affect task names, which come from their modules.
+        broker: The tq broker addresses, as ``"host:port,host:port"``. Defaults to ``TQ_BROKERS``, then
+            ``127.0.0.1:7379``.
+        backend: Must be omitted, because the brokers store results.
+        task_default_queue: The queue for tasks that do not specify one. Defaults to ``"default"``.
+        priorities: How to interpret priorities 0 to 9. With ``"rabbitmq"`` (the default), 9 runs first. With
+            ``"redis"``, 0 runs first.
 
     Raises:
-        ConfigError: ``broker`` is the URL of something else, or there is a ``backend``.
+        ConfigError: ``broker`` is a URL for another kind of broker, ``backend`` is set, or ``priorities`` is invalid.
     """
 
     def __init__(
@@ -178,7 +184,7 @@ class Celery(Shaped, Shared):
         self.tasks: dict[str, CeleryTask] = {}
 
     def __reduce__(self) -> str:
-        """By its name in a module."""
+        """Pickle the app as a reference to its name in a module."""
         self.__module__, self.stands_as = place_of(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -221,14 +227,17 @@ class Celery(Shaped, Shared):
     # ---- what Celery has -----------------------------------------------------------------------------
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
-        """``@app.task`` and ``@app.task(bind=True, max_retries=5, ...)``.
+        """Register a function as a task. Use it as ``@app.task`` or ``@app.task(bind=True, max_retries=5)``.
 
-        Takes name, bind, queue, priority (0 to 9, as Celery's; 10 to 255 are tq's own), max_retries,
-        default_retry_delay, autoretry_for, dont_autoretry_for, retry_backoff, retry_backoff_max, retry_jitter,
-        retry_kwargs, time_limit, soft_time_limit, expires, ignore_result.
+        Args:
+            function: The function, when the decorator is used without parentheses.
+            **options: Celery's ``name``, ``bind``, ``queue``, ``priority``, ``max_retries``, ``default_retry_delay``,
+                ``autoretry_for``, ``dont_autoretry_for``, ``retry_backoff``, ``retry_backoff_max``, ``retry_jitter``,
+                ``retry_kwargs``, ``time_limit``, ``soft_time_limit``, ``expires`` and ``ignore_result``. Priorities 0
+                to 9 are Celery priorities, and 10 to 255 are tq priorities.
 
         Raises:
-            Unsupported: there is no such thing here; it is named.
+            Unsupported: tq does not support one of the options. The message names it.
         """
         if function is not None:
             return self._declare(function, options)
@@ -242,20 +251,29 @@ class Celery(Shaped, Shared):
     def send_task(
         self, name: str, args: Iterable[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult:
-        """Submit a task of this app by its name. Raises NotFound: the app has none of that name."""
+        """Submit one of this app's tasks by name, with the same arguments and options as ``apply_async``.
+
+        Raises:
+            NotFound: The app has no task with this name.
+        """
         if name not in self.tasks:
             raise NotFound(f"this app has no task {name!r}; it has {', '.join(sorted(self.tasks)) or 'none'}")
         return self.tasks[name].apply_async(args, kwargs, **options)
 
     def AsyncResult(self, id: TaskId) -> AsyncResult:
+        """Return the result object for an existing task ID, without contacting the broker."""
         return AsyncResult(self.tq, self.tq.handle(id))
 
     def close(self) -> None:
+        """Close the underlying app's client."""
         self.tq.close()
 
 
 class CeleryTask(Shaped, Shared):
-    """Calling it runs the function here. ``tq`` is the task of the App."""
+    """A task with the interface of a Celery task, created by ``Celery.task``.
+
+    Calling it runs the function locally. Its ``tq`` attribute is the underlying ``tq.Task``.
+    """
 
     _theirs = "a task of Celery"
     __qualname__: str
@@ -276,18 +294,19 @@ class CeleryTask(Shaped, Shared):
         self.tq.stands_as = f"{self.__qualname__}.tq"
 
     def __reduce__(self) -> str:
-        """As a function."""
+        """Pickle the task as a reference to its qualified name, like a function."""
         return place_of(self, (self.__module__, self.__qualname__))[1]
 
     @property
     def name(self) -> str:
+        """The task's registered name."""
         return self.tq.name
 
     def __repr__(self) -> str:
         return f"<CeleryTask {self.name}>"
 
     def _as_called(self) -> Callable[..., Any]:
-        """The function without ``self``, with its signature."""
+        """Return the function with ``self`` bound if the task uses ``bind=True``, and with a matching signature."""
         if not self._is_bound:
             return self._function
         signature = signature_of(self._function)
@@ -314,15 +333,23 @@ class CeleryTask(Shaped, Shared):
     # ---- submitting ----------------------------------------------------------------------------------
 
     def delay(self, /, *args: Any, **kwargs: Any) -> AsyncResult:
+        """Submit the task with these arguments and return its ``AsyncResult``."""
         return self.apply_async(args, kwargs)
 
     def apply_async(
         self, args: Iterable[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult:
-        """Takes countdown, eta, expires, queue, priority, task_id, headers, time_limit, soft_time_limit, ignore_result.
+        """Submit the task with options and return its ``AsyncResult``.
+
+        Args:
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+            **options: Celery's ``countdown``, ``eta``, ``expires``, ``queue``, ``priority``, ``task_id``, ``headers``,
+                ``time_limit``, ``soft_time_limit`` and ``ignore_result``.
 
         Raises:
-            Unsupported: there is no such option here. InvalidRequest: the arguments do not fit the function.
+            Unsupported: tq does not support one of the options.
+            InvalidRequest: The arguments do not match the function's signature.
         """
         task = self.with_options(options)
         return AsyncResult(self.app.tq, task.submit(*(args or ()), **(kwargs or {})))
@@ -330,43 +357,44 @@ class CeleryTask(Shaped, Shared):
     # ---- the canvas ----------------------------------------------------------------------------------
 
     def s(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """A call that is not submitted yet, or a part of one: the result of the task before comes first."""
+        """Return a signature: a call that is not submitted yet. In a chain, the previous result is prepended."""
         from tq.contrib.celery_canvas import Signature
 
         return Signature(self, args, kwargs)
 
     def si(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """One that takes no result."""
+        """Return an immutable signature, which does not receive the previous task's result."""
         return self.s(*args, **kwargs).set(immutable=True)
 
     def signature(self, args: Iterable[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Any) -> Signature:
+        """Return a signature with these arguments and ``apply_async`` options."""
         return self.s(*args, **(kwargs or {})).set(**options)
 
     def map(self, items: Iterable[Any]) -> group:
-        """A task for each item, side by side."""
+        """Return a group that runs the task once for each item, concurrently."""
         return self.starmap([(item,) for item in items])
 
     def starmap(self, items: Iterable[Any]) -> group:
-        """The same, with the arguments of each as a tuple."""
+        """Return a group that runs the task once for each tuple of positional arguments, concurrently."""
         from tq.contrib.celery_canvas import each
 
         return each(self, items)
 
     def chunks(self, items: Iterable[Any], size: int) -> group:
-        """As ``starmap``; the results come in lists of ``size``."""
+        """Return a group like ``starmap``, whose results are nested in lists of up to ``size`` items."""
         from tq.contrib.celery_canvas import chunks
 
         return chunks(self, items, size)
 
     def with_options(self, options: Mapping[str, Any]) -> BoundTask[..., Any]:
-        """The task of the App, with options as of ``apply_async``."""
+        """Return the underlying tq task, configured with these ``apply_async`` options."""
         return self.tq.options(**submit_options(options, self.app.priority_step)) if options else self.tq
 
     # ---- in a handler --------------------------------------------------------------------------------
 
     @property
     def request(self) -> Request:
-        """Of the task that runs here; of a function that was called as one, ``called_directly`` and no more."""
+        """The current attempt's ``Request``. In a direct call, ``called_directly`` is true and ``id`` is None."""
         if not getattr(self._direct, "depth", 0):
             try:
                 return Request(current())
@@ -384,12 +412,23 @@ class CeleryTask(Shaped, Shared):
         countdown: float | None = None,
         max_retries: int | None = None,
     ) -> NoReturn:
-        """Ends this attempt, and lets the next one begin after ``countdown`` seconds or at ``eta``. In the
-        last attempt, and where the function was called directly, ``exc`` is raised.
-        ``retry(exc, countdown)`` by place is taken, too.
+        """End the current attempt and schedule another one. This method always raises.
+
+        If no retries are left, or the function was called directly, ``exc`` is raised instead. The positional form
+        ``retry(exc, countdown)`` is also accepted.
+
+        Args:
+            args: Not supported, because a retry always uses the original arguments.
+            kwargs: Not supported, for the same reason.
+            exc: The exception that caused the retry.
+            throw: Must be true.
+            eta: When to start the next attempt. It takes precedence over ``countdown``.
+            countdown: Seconds until the next attempt. Defaults to the task's ``default_retry_delay``.
+            max_retries: A retry limit for this call, which must not exceed the task's ``max_retries``.
 
         Raises:
-            Unsupported: more retries than the task was submitted with, other arguments, or ``throw=False``.
+            MaxRetriesExceededError: No retries are left, and ``exc`` is None.
+            Unsupported: You passed new arguments, ``throw=False`` or a higher ``max_retries``.
         """
         if isinstance(args, BaseException):
             args, exc = None, args
@@ -420,12 +459,22 @@ class CeleryTask(Shaped, Shared):
 
 
 class Request(Shaped):
-    """``self.request``: what Celery tells of the task that runs."""
+    """The equivalent of Celery's ``self.request``, which describes the current attempt.
+
+    Attributes:
+        called_directly: True if the function was called locally instead of by a worker.
+        id: The task ID, or None in a direct call.
+        task: The task's name.
+        retries: How many attempts preceded this one.
+        headers: The task's headers.
+        delivery_info: A dictionary with the queue name in ``routing_key``, and ``redelivered``, which is true after a
+            worker lost its lease on the task.
+    """
 
     _theirs = "a request of Celery"
 
     def __init__(self, context: Context | None, name: str = "") -> None:
-        """context: None where the function was called directly; name: of its task then."""
+        """Describe the attempt in ``context``. A direct call has no context and passes the task's ``name``."""
         self.called_directly = context is None
         self.id = None if context is None else context.id
         self.task = name if context is None else context.type
@@ -438,18 +487,19 @@ class Request(Shaped):
 
 
 class AsyncResult(Shaped):
-    """A ``TaskHandle`` in the shape of Celery's result; ``tq`` is the handle."""
+    """A task handle with the interface of Celery's ``AsyncResult``. Its ``tq`` attribute is the ``TaskHandle``."""
 
     _theirs = "a result of Celery"
 
     def __init__(self, app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> None:
-        """before: the steps of its chain that come first; None: the handle knows them."""
+        """Wrap ``handle``. ``before`` lists the earlier tasks of its chain, and defaults to those of the handle."""
         self.tq = handle
         self._app = app
         self._before = getattr(handle, "steps", [])[:-1] if before is None else before
 
     @property
     def id(self) -> str:
+        """The task ID. ``task_id`` is an alias."""
         return self.tq.id
 
     task_id = id
@@ -464,9 +514,17 @@ class AsyncResult(Shaped):
         return hash(self.id)
 
     def get(self, timeout: float | None = None, propagate: bool = True) -> Any:
-        """What the function returned. Raises what it raised; without ``propagate`` that is returned.
+        """Wait for the task to finish and return its result.
 
-        The error is one of tq's as well, as ``TaskHandle.result`` has them. Raises TimeoutError: it has not ended.
+        If the task failed, this raises the tq error that ``TaskHandle.result`` would raise. That error is also an
+        instance of the task's own exception class, provided that the class's module is already imported.
+
+        Args:
+            timeout: The maximum number of seconds to wait. By default, there is no limit.
+            propagate: If false, return the task's error instead of raising it.
+
+        Raises:
+            TimeoutError: The task did not finish in time. The error is also a ``WaitTimeout``.
         """
         try:
             return self.tq.result(timeout)
@@ -480,7 +538,7 @@ class AsyncResult(Shaped):
 
     @property
     def parent(self) -> AsyncResult | None:
-        """In a chain, of the step before."""
+        """The result of the previous task in the chain, or None."""
         if not self._before:
             return None
         from tq.contrib.celery_canvas import result_of
@@ -495,7 +553,7 @@ class AsyncResult(Shaped):
 
     @property
     def state(self) -> str:
-        """PENDING (also of a task that nobody knows, as in Celery), STARTED, RETRY, SUCCESS, FAILURE or REVOKED."""
+        """The Celery state: PENDING, STARTED, RETRY, SUCCESS, FAILURE or REVOKED. An unknown task is PENDING."""
         info = self._info()
         if info is None:
             return PENDING
@@ -506,26 +564,36 @@ class AsyncResult(Shaped):
     status = state
 
     def ready(self) -> bool:
+        """Return whether the task has finished, successfully or not."""
         return self.state in (SUCCESS, FAILURE, REVOKED)
 
     def successful(self) -> bool:
+        """Return whether the state is SUCCESS."""
         return self.state == SUCCESS
 
     def failed(self) -> bool:
+        """Return whether the state is FAILURE."""
         return self.state == FAILURE
 
     @property
     def result(self) -> Any:
-        """The value, the failure, or None while there is neither."""
+        """The task's return value or error, or None if it has not finished."""
         return self.get(timeout=0, propagate=False) if self.ready() else None
 
     @property
     def traceback(self) -> str | None:
+        """The traceback of the last failed attempt, or None."""
         info = self._info()
         return None if info is None or not info.error else info.error[2]
 
     def revoke(self, terminate: bool = False, wait: bool = False, timeout: float | None = None) -> None:
-        """Cancel it. What runs is stopped with ``terminate`` alone; without, it goes on."""
+        """Cancel the task.
+
+        Args:
+            terminate: Also stop tasks that are running. By default, they continue.
+            wait: Wait for the cancellation to finish. This has no effect if a task is left running.
+            timeout: The maximum number of seconds to wait. Defaults to 30.
+        """
         begun, others = ([], []) if terminate else self._parts()
         if not begun:
             self.tq.cancel(wait=(timeout or 30.0) if wait else None)
@@ -533,7 +601,7 @@ class AsyncResult(Shaped):
             self._app.client.cancel_many(others)
 
     def _parts(self) -> tuple[list[str], list[str]]:
-        """Ids of what runs now, and of what has yet to begin."""
+        """Return the IDs of the running tasks and the IDs of the queued tasks."""
         steps = [step.id for step in reversed(getattr(self.tq, "steps", [])) if step.id != self.id]
         ids = [self.id, *steps]  # the last ones first: none begins because another one is cancelled
         states = self._app.client.states(ids)
@@ -543,7 +611,7 @@ class AsyncResult(Shaped):
         )
 
     def forget(self) -> None:
-        """Remove an ended task, with its result. Raises InvalidState while it has not ended."""
+        """Permanently delete a finished task and its result. Raises ``InvalidState`` if it has not finished."""
         self._app.client.purge(self.id)
 
 
@@ -551,7 +619,7 @@ class AsyncResult(Shaped):
 
 
 def _settings(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
-    """Celery's options of a declaration as ours. Raises Unsupported."""
+    """Translate Celery's task decorator options to tq's. Raises ``Unsupported`` for an option that tq lacks."""
     left = dict(options)
     for known in ("name", "bind", "autoretry_for", "dont_autoretry_for", "retry_kwargs"):
         left.pop(known, None)

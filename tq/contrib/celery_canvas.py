@@ -1,14 +1,16 @@
-"""Celery's canvas on tq: signatures, chains, groups and chords, as ``tq.contrib.celery`` offers them.
+"""Celery's canvas (signatures, chains, groups and chords) for ``tq.contrib.celery``.
 
-    from tq.contrib.celery import chain, chord, group
+```python
+from tq.contrib.celery import chain, chord, group
 
-    chain(fetch.s(url), parse.s(), store.s("pages"))()
-    (fetch.s(url) | parse.s()).delay()
-    chord(group(count.s(path) for path in paths), total.s())().get()
+chain(fetch.s(url), parse.s(), store.s("pages"))()
+(fetch.s(url) | parse.s()).delay()
+chord(group(count.s(path) for path in paths), total.s())().get()
+```
 
-Each becomes a ``tq.Workflow``, which the broker runs: there is no result backend to poll, and no step is lost with a
-worker. One thing differs: ``map``, ``starmap`` and ``chunks`` make a task of each item, where Celery has one that
-runs them in turn; the results are the same.
+Each canvas becomes a ``tq.Workflow`` that the broker coordinates, so there is no result backend to poll, and a worker
+crash cannot lose a step. ``map``, ``starmap`` and ``chunks`` create one task per item, whereas Celery processes the
+items sequentially in one task. The results are the same.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class Canvas(Shaped):
-    """What can be called, joined with ``|``, and given an errback."""
+    """The base class of signatures, chains, groups and chords. Call one to submit it, or combine them with ``|``."""
 
     _theirs = "a signature of Celery"
 
@@ -42,7 +44,7 @@ class Canvas(Shaped):
         self.errbacks: list[Signature] = []
 
     def flow(self, before: Workflow[Any] | None = None) -> Workflow[Any]:
-        """As a workflow, behind another one."""
+        """Convert the canvas to a ``tq.Workflow`` that runs after ``before``, if given."""
         flow = self._flow(before)
         for errback in self.errbacks:
             flow = flow.on_failure(errback.bound(), *errback.args, **errback.kwargs)
@@ -57,8 +59,15 @@ class Canvas(Shaped):
         return chord(self, other) if isinstance(self, group) and not isinstance(other, group) else chain(self, other)
 
     def link_error(self, errback: Signature) -> Canvas:
-        """Run a task if this fails. It must be immutable, ``handler.si(...)``: the
-        error is in ``tq.current().parents``."""
+        """Add a task that runs if this canvas fails, and return the canvas. ``on_error`` is an alias.
+
+        Args:
+            errback: An immutable signature, ``handler.si(...)``. The handler can read the error from
+                ``tq.current().parents``.
+
+        Raises:
+            Unsupported: ``errback`` is not an immutable signature.
+        """
         if not isinstance(errback, Signature) or not errback.immutable:
             raise Unsupported(
                 "link_error() takes an immutable signature, handler.si(...): the handler finds the error in tq.current().parents"
@@ -69,6 +78,7 @@ class Canvas(Shaped):
     on_error = link_error
 
     def delay(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Submit the canvas and return its result object. Only a signature accepts additional arguments."""
         return self.apply_async(args, kwargs)
 
     __call__ = delay
@@ -93,8 +103,10 @@ class Canvas(Shaped):
 
 
 class Signature(Canvas):
-    """``task.s(...)``: a call, or a part of one, whose first argument is the result before it.
-    ``task.si(...)``: one that takes no result."""
+    """A task call that has not been submitted yet, created by ``task.s(...)`` or ``task.si(...)``.
+
+    In a chain, the previous task's result becomes the first argument, unless the signature is immutable (``si``).
+    """
 
     def __init__(
         self, task: CeleryTask, args: tuple[Any, ...], kwargs: dict[str, Any], *, immutable: bool = False
@@ -111,14 +123,14 @@ class Signature(Canvas):
         return f"{self.task.name}({', '.join(given)})"
 
     def set(self, *, immutable: bool | None = None, **options: Any) -> Signature:
-        """Options, as of ``apply_async``."""
+        """Set ``apply_async`` options or the ``immutable`` flag on this signature, and return it."""
         self.options.update(options)
         if immutable is not None:
             self.immutable = immutable
         return self
 
     def clone(self, args: Iterable[Any] = (), kwargs: Mapping[str, Any] | None = None, **options: Any) -> Signature:
-        """The same with more: ``args`` stand in front, as results do."""
+        """Return a copy with ``args`` prepended, and with ``kwargs`` and ``options`` merged in."""
         cloned = Signature(self.task, (*args, *self.args), {**self.kwargs, **(kwargs or {})}, immutable=self.immutable)
         cloned.errbacks = list(self.errbacks)
         return cloned.set(**{**self.options, **options})
@@ -126,6 +138,7 @@ class Signature(Canvas):
     def apply_async(
         self, args: Iterable[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> Any:
+        """Submit the call and return its ``AsyncResult``. An immutable signature ignores ``args`` and ``kwargs``."""
         whole = self.clone(() if self.immutable else args or (), None if self.immutable else kwargs, **options)
         handle = whole.flow().submit()
         return AsyncResult(handle.app, handle)
@@ -144,7 +157,7 @@ class Signature(Canvas):
 
 
 class chain(Canvas):  # as Celery has it
-    """One after the other, each with the result of the one before. A group gives it to each of its members."""
+    """A sequence of tasks, each of which receives the previous result. In a group, every member receives it."""
 
     def __init__(self, *steps: Any) -> None:
         super().__init__()
@@ -158,7 +171,7 @@ class chain(Canvas):  # as Celery has it
 
 
 class group(Canvas):
-    """Side by side."""
+    """A set of tasks that run concurrently. Its result is the list of their results."""
 
     def __init__(self, *tasks: Any) -> None:
         super().__init__()
@@ -170,7 +183,10 @@ class group(Canvas):
 
 
 class chord(Canvas):
-    """A group, and what gets the list of its results: ``chord(header, body)()``, or ``chord(header)(body)``."""
+    """A group (the header) and a task (the body) that receives the list of the group's results.
+
+    Submit it with ``chord(header, body)()`` or ``chord(header)(body)``.
+    """
 
     def __init__(self, header: Any, body: Canvas | None = None) -> None:
         super().__init__()
@@ -189,30 +205,35 @@ class chord(Canvas):
 
 
 def each(task: CeleryTask, items: Iterable[Any]) -> group:
-    """``task.map``, and with tuples ``task.starmap``."""
+    """Return a group with one call of ``task`` for each tuple of arguments."""
     return group([Signature(task, tuple(args), {}) for args in items])
 
 
 def chunks(task: CeleryTask, items: Iterable[Any], size: int) -> group:
-    """``task.chunks``: a list of results for each chunk."""
+    """Return a group with one call of ``task`` for each tuple of arguments, nested in groups of up to ``size``."""
     rest = iter(items)
     parts = iter(lambda: list(itertools.islice(rest, size)), [])
     return group([each(task, part) for part in parts])
 
 
 def result_of(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> AsyncResult:
-    """Of a task or a group."""
+    """Wrap a task handle in an ``AsyncResult``, or a group handle in a ``GroupResult``."""
     return (GroupResult if isinstance(handle, GroupHandle) else AsyncResult)(app, handle, before)
 
 
 class GroupResult(AsyncResult):
-    """A ``GroupHandle`` in the shape of Celery's result of a group."""
+    """A group handle with the interface of Celery's ``GroupResult``. Its ``tq`` attribute is the ``GroupHandle``."""
 
     _theirs = "a result of a group of Celery"
     tq: GroupHandle[Any]
 
     def get(self, timeout: float | None = None, propagate: bool = True) -> Any:
-        """The results of the members. Without ``propagate`` the errors stand among them."""
+        """Wait for the group to finish and return its members' results, in order.
+
+        Args:
+            timeout: The maximum number of seconds to wait. By default, there is no limit.
+            propagate: If false, put each failed member's error in the list instead of raising.
+        """
         if propagate:
             return super().get(timeout)
         submitted = Submitted(to_bytes("id", self.id), "", None)
@@ -222,6 +243,7 @@ class GroupResult(AsyncResult):
             raise as_raised(error) from None
 
     def join(self, timeout: float | None = None, propagate: bool = True) -> Any:
+        """Wait for the group and return its members' results. This is the same as ``get``."""
         return self.get(timeout, propagate)
 
     def __iter__(self) -> Iterator[AsyncResult]:
@@ -231,11 +253,11 @@ class GroupResult(AsyncResult):
         return self.results[place]
 
     def failed(self) -> bool:
-        """Whether any member has, also while others run."""
+        """Return whether any member has failed, even if others are still running."""
         return self.tq.progress().failed > 0
 
     def waiting(self) -> bool:
-        """Whether any member has not ended."""
+        """Return whether the group has not finished yet."""
         return not self.ready()
 
     def _parts(self) -> tuple[list[str], list[str]]:
@@ -247,6 +269,7 @@ class GroupResult(AsyncResult):
         return begun, others
 
     def completed_count(self) -> int:
+        """Return the number of members that have completed successfully."""
         return self.tq.progress().members["completed"]
 
     def __len__(self) -> int:
@@ -254,7 +277,7 @@ class GroupResult(AsyncResult):
 
     @property
     def results(self) -> list[AsyncResult]:
-        """Of the members, in order."""
+        """The result objects of the members, in order."""
         return [
             result_of(self._app, (self._app.handle if info.members is None else self._app.group)(info.id))
             for info in _pages(self._app.client, self.id)
@@ -273,7 +296,7 @@ def _pages(client: Client, group: str) -> Iterator[TaskInfo]:
 
 
 def _members(client: Client, group: str) -> Iterator[TaskInfo]:
-    """Its tasks, and those of groups in it."""
+    """Yield the group's tasks, including those of nested groups."""
     for info in _pages(client, group):
         if info.members is None:
             yield info
@@ -282,14 +305,14 @@ def _members(client: Client, group: str) -> Iterator[TaskInfo]:
 
 
 def _raised(value: Any) -> Any:
-    """What stands in the list of a group, with errors as the tasks raised them."""
+    """Convert each ``RemoteError`` in a group's results to the exception class that the task raised."""
     if isinstance(value, RemoteError):
         return as_raised(value)
     return list(map(_raised, value)) if isinstance(value, list) else value
 
 
 def _listed(given: tuple[Any, ...]) -> list[Canvas]:
-    """Of ``group(a, b)`` and ``group([a, b])``. Raises InvalidRequest."""
+    """Normalize the arguments of ``group(a, b)`` and ``group([a, b])`` to a list of canvases."""
     first: Any = given[0] if len(given) == 1 else None
     found = list(first) if first is not None and not isinstance(first, Canvas) else list(given)
     for one in found:

@@ -1,12 +1,14 @@
-"""Tasks from FastAPI (and Starlette): the app's client lives as long as the server, and its errors are answers.
+"""FastAPI and Starlette integration: a lifespan that opens the app's client, and HTTP responses for tq errors.
 
-    api = FastAPI(lifespan=lifespan(app))
-    add_error_handlers(api)
+```python
+api = FastAPI(lifespan=lifespan(app))
+add_error_handlers(api)
 
-    @api.post("/mails", status_code=202)
-    async def send(mail: Mail) -> dict[str, str]:
-        handle = await send_mail.asubmit(mail.to, mail.body)
-        return {"task": handle.id}
+@api.post("/mails", status_code=202)
+async def send(mail: Mail) -> dict[str, str]:
+    handle = await send_mail.asubmit(mail.to, mail.body)
+    return {"task": handle.id}
+```
 
 Requires FastAPI or Starlette: ``pip install fastapi``.
 """
@@ -38,8 +40,17 @@ Lifespan = Callable[[Any], AbstractAsyncContextManager[None]]
 
 
 def lifespan(app: App, inner: Lifespan | None = None) -> Lifespan:
-    """For ``FastAPI(lifespan=...)``: coroutines of the server share one client of ``app``.
-    inner: a lifespan of yours, within it."""
+    """Return a FastAPI or Starlette lifespan that keeps the app's asynchronous client open while the server runs.
+
+    Args:
+        app: The tq app whose tasks your routes submit.
+        inner: Your own lifespan, if you have one. It runs while the client is open.
+
+    Example:
+        ```python
+        api = FastAPI(lifespan=lifespan(app))
+        ```
+    """
 
     @asynccontextmanager
     async def run(api: Any) -> AsyncIterator[None]:
@@ -54,8 +65,15 @@ def lifespan(app: App, inner: Lifespan | None = None) -> Lifespan:
 
 
 def add_error_handlers(api: Starlette) -> None:
-    """Answer an error of tq that a route lets pass with the status that fits, as problem
-    details (RFC 9457) with our ``code``."""
+    """Register a handler that converts an uncaught ``TqError`` into an HTTP error response.
+
+    The response has a matching status, such as 404 for ``NotFound``, 429 for ``QueueFull`` or 503 for
+    ``BrokerUnavailable``, and 500 for errors without a match. The body is an RFC 9457 problem document with the error's
+    ``code`` and ``retryable`` flag. Responses with status 429 or 503 include a ``Retry-After`` header.
+
+    Args:
+        api: The FastAPI or Starlette application.
+    """
     api.add_exception_handler(TqError, _answer)
 
 

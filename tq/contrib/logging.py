@@ -1,10 +1,6 @@
-"""The task that speaks, for log formats of your own.
+"""Helpers that add the current task to your own ``logging`` or structlog formats.
 
-    "filters": {"task": {"()": "tq.contrib.logging.TaskFilter"}},
-    "formatters": {"mine": {"format": "%(asctime)s %(levelname)s %(task_type)s[%(task_id)s] %(message)s"}},
-
-The same with structlog: ``structlog.configure(processors=[add_task, ...])``. Both work in every process, and outside of
-tasks, too.
+Both work in every process, including outside tasks.
 """
 
 from __future__ import annotations
@@ -19,9 +15,22 @@ NONE: Final = "-"
 
 
 class TaskFilter:
-    """Lets all records pass, and gives them ``task_id``, ``task_type`` and ``task_attempt``; outside of a task "-"."""
+    """A logging filter that adds ``task_id``, ``task_type`` and ``task_attempt`` to every record.
+
+    Outside a task, each value is ``"-"``. The filter never drops a record.
+
+    Example:
+        ```python
+        handler = logging.StreamHandler()
+        handler.addFilter(TaskFilter())
+        handler.setFormatter(logging.Formatter("%(levelname)s %(task_type)s[%(task_id)s] %(message)s"))
+        ```
+
+        In a ``dictConfig``, write ``"filters": {"task": {"()": "tq.contrib.logging.TaskFilter"}}``.
+    """
 
     def filter(self, record: logging.LogRecord) -> bool:
+        """Add the task attributes to ``record`` and return True."""
         context = CURRENT.get(None)
         record.task_id = NONE if context is None else context.id
         record.task_type = NONE if context is None else context.type
@@ -30,7 +39,13 @@ class TaskFilter:
 
 
 def add_task(_logger: Any, _method: str, values: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """A processor of structlog: adds the same names; outside of a task none."""
+    """Add ``task_id``, ``task_type`` and ``task_attempt`` to a structlog event. Outside a task, add nothing.
+
+    Example:
+        ```python
+        structlog.configure(processors=[add_task, structlog.processors.JSONRenderer()])
+        ```
+    """
     context = CURRENT.get(None)
     if context is not None:
         values.update(task_id=context.id, task_type=context.type, task_attempt=context.attempt)

@@ -1,10 +1,12 @@
-"""An agent of Pydantic AI in a task: each request to a model and each call of a tool is a step, named like that one.
+"""Durable execution for Pydantic AI agents: each model request and tool call becomes a step of the task.
 
-    agent = Agent("openai:gpt-5", capabilities=[Steps()])
+```python
+agent = Agent("openai:gpt-5", capabilities=[Steps()])
 
-    @app.task(runtime="asyncio")
-    async def answer(question: str) -> str:
-        return (await agent.run(question)).output
+@app.task(runtime="asyncio")
+async def answer(question: str) -> str:
+    return (await agent.run(question)).output
+```
 
 Outside a task, no results are stored. Requires Pydantic AI: ``pip install 'pydantic-ai-slim>=2.82,<3'``.
 """
@@ -41,11 +43,19 @@ _ANSWERS: Final[dict[str, Any]] = {"retry": ModelRetry, "failed": ToolFailed}
 
 
 class Steps(AbstractCapability[Any]):
-    """For ``Agent(..., capabilities=[Steps()])``."""
+    """A Pydantic AI capability that runs each model request and tool call as a step, named after the model or tool.
+
+    Pass it as ``Agent(..., capabilities=[Steps()])``. When the task resumes, it reuses the stored results. Like all
+    steps, a request or tool call runs at least once.
+    """
 
     def __init__(self, waiting: Collection[str] = ()) -> None:
-        """waiting: names of tools that await tasks or people, or have steps of their own. They are no steps: what they
-        do beside that is done again."""
+        """Create the capability.
+
+        Args:
+            waiting: The names of tools that wait for tasks or promises, or that have their own steps. These tools are
+                not wrapped in a step, so their code outside steps runs again on each replay.
+        """
         self._waiting = frozenset(waiting)
 
     def get_wrapper_model(self, model: Model) -> Model:
@@ -76,8 +86,7 @@ class _Model(WrapperModel):
         model_request_parameters: ModelRequestParameters,
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
-        """The answer is there as a whole, and is a step, before the agent sees the first word; who listens to the task
-        gets the words as they come."""
+        """Store the whole response as a step, then replay it to the agent. The task's subscribers get it live."""
         ask = _named(self.model_id, request_stream, _asked)
         data = await ask(self.wrapped, messages, model_settings, model_request_parameters, run_context)
         yield CompletedStreamedResponse(

@@ -1,13 +1,14 @@
-"""Django on tq. Its own task framework, with one setting and ``manage.py tq_worker``:
+"""Django integration: a backend for Django's task framework, and helpers for tasks defined on a tq ``App``.
 
-    INSTALLED_APPS = [..., "tq.contrib.django"]
-    TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"brokers": "127.0.0.1:7379"}}}
+To use Django's task framework, add these settings and run ``manage.py tq_worker``:
 
-And for tasks of an ``App``:
+```python
+INSTALLED_APPS = [..., "tq.contrib.django"]
+TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend", "OPTIONS": {"brokers": "127.0.0.1:7379"}}}
+```
 
-    on_commit(send_mail).submit("a@example.org", body="hi")      # in a view, within a transaction
-
-    app = App(worker_middleware=[Connections()])                 # for the worker
+For the tasks of an ``App``, ``on_commit`` submits a task after the current transaction commits, and ``Connections``
+manages the worker's database connections.
 
 Requires Django 5.2 or newer. Before Django 6.0, the task framework is the package ``django-tasks``.
 """
@@ -28,7 +29,7 @@ __all__ = ["Connections", "OnCommit", "TqBackend", "on_commit", "options", "rela
 
 
 def __getattr__(name: str) -> Any:
-    """The framework is imported for those who use it: not every Django has it."""
+    """Import ``TqBackend`` on first use, because not every Django installation has the task framework."""
     if name != "TqBackend":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from tq.contrib.django.backend import TqBackend

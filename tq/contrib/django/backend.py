@@ -1,4 +1,4 @@
-"""``TqBackend``: Django's task framework hands its tasks to a cluster of tq."""
+"""``TqBackend``, which runs the tasks of Django's task framework on a tq cluster."""
 
 from __future__ import annotations
 
@@ -32,13 +32,16 @@ Base: Any = backends_base.BaseTaskBackend
 
 
 class TqBackend(Base):  # type: ignore[misc]
-    """``TASKS[alias]["OPTIONS"]`` may have:
+    """A backend for Django's task framework that submits tasks to a tq cluster.
 
-    brokers, api_key, tls, ca_file, insecure, timeout, reach: as of ``tq.App``.
-    enqueue_on_commit: a task that is enqueued in a transaction is submitted when that is committed.
-    task: options of tq for all tasks, which ``tq.contrib.django.options`` changes for one.
+    ``TASKS[alias]["OPTIONS"]`` accepts these keys:
 
-    ``app`` is the ``tq.App`` of these tasks, for tests and for all that Django's interface does not have.
+    - ``brokers``, ``api_key``, ``tls``, ``ca_file``, ``insecure``, ``timeout`` and ``reach`` are passed to ``tq.App``.
+    - ``enqueue_on_commit`` delays a task enqueued inside a transaction until the commit. Defaults to False.
+    - ``task`` is a dictionary of default tq options. ``tq.contrib.django.options`` overrides them for one task.
+
+    Attributes:
+        app: The ``tq.App`` that holds the tasks. Use it in tests and for features that Django's interface lacks.
     """
 
     supports_defer = True
@@ -68,8 +71,14 @@ class TqBackend(Base):  # type: ignore[misc]
         return work
 
     def enqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Raises InvalidTask, TypeError, ValueError: it cannot be enqueued so.
-        TqError: the cluster does not take it."""
+        """Submit a call of ``task`` and return its Django ``TaskResult``.
+
+        Raises:
+            InvalidTask: The task is not valid for this backend.
+            TypeError: An argument has a type that cannot be serialized.
+            ValueError: An argument has a value that cannot be serialized.
+            TqError: The cluster did not accept the task.
+        """
         self.validate_task(task)
         id = self.app.client.new_ids(1)[0]
         result = base.TaskResult(
@@ -111,7 +120,7 @@ class TqBackend(Base):  # type: ignore[misc]
         return submit()
 
     def get_result(self, result_id: str) -> Any:
-        """Raises TaskResultDoesNotExist."""
+        """Return the ``TaskResult`` for a task ID. Raises ``TaskResultDoesNotExist`` if there is no such task."""
         try:
             info = self.app.client.get(result_id)
         except (NotFound, InvalidRequest) as error:
@@ -119,7 +128,7 @@ class TqBackend(Base):  # type: ignore[misc]
         return result_of(info, self.alias)
 
     def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:
-        """What can be judged without asking a broker."""
+        """Run Django's system checks on the backend's settings, without contacting a broker."""
         yield from super().check(**kwargs)
         try:
             _ = self.app.client

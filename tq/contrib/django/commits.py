@@ -1,4 +1,4 @@
-"""Submit a task when the transaction is committed, and never if it is rolled back."""
+"""Submission of tasks when a Django transaction commits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ P = ParamSpec("P")
 
 
 class OnCommit(Generic[P]):
-    """Made by ``on_commit``."""
+    """A task whose submissions wait for the current transaction to commit. ``on_commit`` creates it."""
 
     def __init__(self, task: BoundTask[P, Any], using: str | None, *, robust: bool) -> None:
         self._task = task
@@ -23,14 +23,16 @@ class OnCommit(Generic[P]):
         self._robust = robust
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Submit this call when the transaction is committed, or now if there is none; never if it is rolled back.
+        """Submit the task with these arguments when the transaction commits, or now if there is no transaction.
 
-        Arguments become bytes now: what the objects are by then does not matter, and what cannot be carried is refused
-        here, where the transaction can still be rolled back.
+        A rollback discards the submission. The arguments are serialized immediately, so later changes to them have no
+        effect, and an invalid argument raises while the transaction can still roll back.
 
-        Raises InvalidRequest. What the submit raises after the commit is logged by Django, unless it is not ``robust``;
-        it does not undo the commit. A process may also die in between. Where that matters switch on the outbox, the
-        setting ``TQ_OUTBOX``: then the task is committed with the transaction.
+        The task is lost if the submission fails after the commit, or if the process dies first. To prevent that, enable
+        the transactional outbox with the ``TQ_OUTBOX`` setting, which commits the task with your data.
+
+        Raises:
+            InvalidRequest: An argument is invalid or cannot be serialized.
         """
         spec = self._task.spec(*args, **kwargs)
         app = self._task.app
@@ -39,15 +41,26 @@ class OnCommit(Generic[P]):
 
 
 def on_commit(task: BoundTask[P, Any], using: str | None = None, *, robust: bool = True) -> OnCommit[P]:
-    """``on_commit(task).submit(...)``, or with options ``on_commit(task.options(delay=60)).submit(...)``.
+    """Wrap a task so that it is submitted only if the current database transaction commits.
 
     Args:
-        using: the database.
-        robust: if the submit fails, what others have to do after the same commit is done all the same, and Django logs
-            the error. False: it is raised, and theirs is dropped. Without a transaction it is raised in any case.
+        task: The task, optionally with options, as in ``send_mail.options(delay=60)``.
+        using: The database alias. Defaults to ``"default"``.
+        robust: If true (the default), Django logs a failed submission and still runs the other commit hooks. If false,
+            the error is raised and the remaining hooks are skipped. Outside a transaction, the error is always raised.
+
+    Returns:
+        An object whose ``submit`` method takes the task's arguments and returns None.
 
     Raises:
-        TypeError: it is no task, but a function perhaps, as Django's ``transaction.on_commit`` takes it.
+        TypeError: ``task`` is not a tq task. For a plain function, use Django's ``transaction.on_commit``.
+
+    Example:
+        ```python
+        with transaction.atomic():
+            order = Order.objects.create()
+            on_commit(send_receipt).submit(order.id)
+        ```
     """
     if not isinstance(task, BoundTask):
         raise TypeError(

@@ -1,4 +1,4 @@
-"""Database connections of a worker: looked after around each attempt, as Django does around each request."""
+"""Worker middleware that cleans up database connections around each attempt, as Django does for each request."""
 
 from __future__ import annotations
 
@@ -14,11 +14,15 @@ from tq.worker.middleware import Middleware, Outcome
 
 
 class Connections(Middleware):
-    """For workers: each attempt begins and ends without database connections that
-    are broken or too old, as a request does.
+    """Worker middleware that closes broken and expired Django database connections before and after each attempt.
 
-    A connection belongs to a thread. Coroutines on asyncio have theirs in the one where Django runs their queries; on
-    trio Django has no asynchronous queries.
+    Django does the same around each request. For asyncio tasks, the cleanup runs in the thread where Django runs their
+    queries. Trio tasks need none, because Django has no asynchronous queries on trio.
+
+    Example:
+        ```python
+        app = App(worker_middleware=[Connections()])
+        ```
     """
 
     def before(self, ctx: Context) -> None:

@@ -1,10 +1,6 @@
-"""What Django's ``@task`` has no word for: retries, time-outs, limits, processes.
+"""The ``options`` decorator, which adds tq options such as retries, timeouts and limits to a Django task.
 
-    @task()
-    @options(retry=Retry(max_attempts=5), timeout=60)
-    def send_receipt(order): ...
-
-They are kept on the function, so that the code runs on any other backend as well.
+The options are stored on the function, so that the same code also runs on other task backends.
 """
 
 from __future__ import annotations
@@ -26,10 +22,26 @@ ONCE: Final = Retry(max_attempts=1)
 
 
 def options(**given: Any) -> Callable[[F], F]:
-    """Under ``@task()``: options of tq for this function; see ``TaskOptions``.
+    """Return a decorator that sets tq options on a Django task. Place it below Django's ``@task()``.
+
+    Like Django's own backends, tq makes only one attempt unless you configure ``retry``.
+
+    Args:
+        **given: Options from ``TaskOptions``, such as ``retry``, ``timeout`` or ``executor``. You cannot set ``queue``,
+            ``priority``, ``delay``, ``headers``, ``name``, ``codec`` or ``runtime`` here. Django controls scheduling
+            and naming, arguments are serialized as JSON, and coroutines run on asyncio.
 
     Raises:
-        TypeError: there is no such option. InvalidRequest, ConfigError: one has a value that it cannot have.
+        TypeError: An option name is unknown.
+        InvalidRequest: An option has an invalid value.
+        ConfigError: ``retry_on`` or ``give_up_on`` is invalid.
+
+    Example:
+        ```python
+        @task()
+        @options(retry=Retry(max_attempts=5), timeout=60)
+        def send_receipt(order_id): ...
+        ```
     """
     check("@options()", given)
 
@@ -48,7 +60,7 @@ def check(where: str, given: Mapping[str, Any]) -> None:
 
 
 def sent_with(given: Mapping[str, Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of a ``TaskSpec`` for one call."""
+    """Return the ``TaskSpec`` fields for one call."""
     keys = {
         name: key(*args, **kwargs) if callable(key) else key for name in KEYS if (key := given.get(name)) is not None
     }

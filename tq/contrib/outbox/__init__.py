@@ -1,13 +1,17 @@
-"""Submit a task as surely as the row beside it: it goes into a table of the same database, in the same transaction, and
-a relay sends it to the brokers when that is committed.
+"""A transactional outbox, which submits a task if and only if your database transaction commits.
 
-    with outbox(connection):
-        charge.submit(order=7)          # a row; no broker is asked
+Inside an ``outbox`` block, a submission inserts a row in your transaction instead of contacting the brokers:
 
-    tq outbox postgresql://...          # sends what is committed; or ``with Relay(url, app):`` in a process of yours
+```python
+with outbox(connection):
+    charge.submit(order=7)
+```
 
-The connection is that of the transaction: of ``sqlite3`` or psycopg, a session or connection of SQLAlchemy, one of
-Django's. Django has a setting that makes the block unnecessary: see ``tq.contrib.django``.
+A relay sends the committed rows to the brokers. Run ``tq outbox postgresql://...``, or use ``with Relay(url, app):`` in
+one of your own processes.
+
+The connection must be the one that holds the transaction: a ``sqlite3``, psycopg or Django connection, or a SQLAlchemy
+session or connection. In Django, the ``TQ_OUTBOX`` setting makes the block unnecessary.
 """
 
 from __future__ import annotations
