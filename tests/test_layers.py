@@ -166,6 +166,8 @@ ROOMS: dict[str, set[str]] = {
     "bench": BYTES | {"auth", "world", "protocol", "store", "machine", "client", "worker", "version", "tq"},
     "contrib": LEAVES
     | {
+        "log_lines",
+        "user_logging",
         "app",
         "client",
         "cron",
@@ -190,6 +192,7 @@ ROOMS_NARROW: dict[tuple[str, str], set[str]] = {
     ("raft", "protocol"): {"tq.protocol.frames"},
     ("cli", "protocol"): {"tq.protocol.addresses"},
     ("contrib", "protocol"): {"tq.protocol.outcomes"},
+    ("contrib", "user_logging"): {"tq.user_logging.guard"},
     ("contrib", "dial"): {"tq.dial.dialing"},
     ("cli", "broker"): {"tq.broker.run", "tq.broker.listeners.addresses", "tq.broker.offline"},
     ("cli", "dev"): {"tq.dev.run"},
@@ -230,7 +233,7 @@ DOORS: dict[str, set[str]] = {
     "saved": {"builtins.open", "os"},
     "logs": {"io", "logging", "os", "structlog", "sys", "threading", "warnings"},
     "log_lines": {"logging", "structlog", "sys", "traceback"},
-    "user_logging": {"inspect", "logging", "structlog", "sys", "threading", "traceback", "weakref"},
+    "user_logging": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
     "cbor": {"cbor2"},
     "cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},  # zones of the package tzdata, never of the machine
     "auth": {"bcrypt"},
@@ -257,7 +260,7 @@ DOORS: dict[str, set[str]] = {
     },
     "contrib": {
         "amqp", "argparse", "asgiref", "asyncio", "billiard", "celery", "concurrent.futures", "contextvars", "datetime", "django", "importlib", "kombu", "logging", "opentelemetry", "os", "psycopg", "pydantic", "pydantic_ai", "queue", "select", "sentry_sdk", "signal", "socket", "sqlalchemy", "sqlite3", "starlette", "sys",
-        "threading", "trio", "urllib.parse", "uuid", "weakref",
+        "threading", "traceback", "trio", "urllib.parse", "uuid", "weakref",
     },
     "tq": {"importlib.import_module", "sys"},
 }  # fmt: skip

@@ -76,7 +76,7 @@ def configure(
     structlog.configure(
         processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
-        logger_factory=structlog.WriteLoggerFactory(file=lines),  # type: ignore[arg-type]
+        logger_factory=lambda *_names: _Logger(lines),
         cache_logger_on_first_use=True,
     )
     logging.lastResort = logging.StreamHandler(lines)
@@ -166,8 +166,25 @@ class Raw(Protocol):
     def write(self, data: memoryview, /) -> int | None: ...
 
 
+class _Logger:
+    """The logger behind structlog. Its own ``WriteLogger`` has a lock that a forked child can inherit while held."""
+
+    def __init__(self, lines: Lines) -> None:
+        self._file = lines  # structlog's loggers use this name, and `user_logging` reads it.
+
+    def msg(self, message: str) -> None:
+        self._file.write(f"{message}\n")
+
+    log = debug = info = warn = warning = fatal = failure = err = error = critical = exception = msg
+
+
+_WRITE_LOCKS: Final[dict[int, threading.RLock]] = {}
+"""A lock for each raw stream, by its ``id``. Without it, a pipe would interleave long lines of concurrent threads."""
+os.register_at_fork(after_in_child=_WRITE_LOCKS.clear)
+
+
 class Lines:
-    """What structlog writes to. Raises nothing; ``lost`` lines could not be written and were not told of yet."""
+    """Writes whole lines to a raw stream and never raises. ``lost`` counts failed writes until they are reported."""
 
     def __init__(self, raw: Raw, format_: str) -> None:
         self.lost = 0
@@ -188,11 +205,12 @@ class Lines:
 
     def _write(self, text: str) -> None:
         rest = memoryview(masked(text).encode(errors="backslashreplace"))
-        while rest:
-            taken = self._raw.write(rest)
-            if not taken:
-                raise BlockingIOError("the stream takes nothing now")
-            rest = rest[taken:]
+        with _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock()):
+            while rest:
+                taken = self._raw.write(rest)
+                if not taken:
+                    raise BlockingIOError("the stream takes nothing now")
+                rest = rest[taken:]
 
     def _told(self) -> str:
         event = "lines of the log could not be written"
@@ -267,6 +285,7 @@ class Printed(io.TextIOBase):
     """A standard stream of a process whose log is JSON: what is written there and is none becomes a line of it."""
 
     encoding = "utf-8"
+    errors = "backslashreplace"
 
     def __init__(self, stream: Any, name: str) -> None:
         self._stream = stream
@@ -279,6 +298,10 @@ class Printed(io.TextIOBase):
 
     def fileno(self) -> int:
         return int(self._stream.fileno())
+
+    def detach(self) -> Any:
+        """Return the binary stream, for programs that wrap it to change the encoding. The log keeps using it too."""
+        return self._stream.buffer
 
     def writable(self) -> bool:
         return True

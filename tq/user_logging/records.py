@@ -47,7 +47,8 @@ from tq.log_lines import (
     safe_str,
     values_of,
 )
-from tq.user_logging.listener import Listener, is_standard, report_failure
+from tq.user_logging.guard import guarded
+from tq.user_logging.listener import Listener, is_standard
 
 DEFAULT_FORMATS: Final = (logging.BASIC_FORMAT, "%(message)s")
 
@@ -99,7 +100,7 @@ def _is_not_being_delivered(record: logging.LogRecord) -> bool:
 def _patch() -> None:
     for owner, name, hook in (
         (logging.Logger, "makeRecord", _renaming),
-        (logging.Logger, "handle", _guarded),
+        (logging.Logger, "handle", guarded),
         (logging.Logger, "callHandlers", _observed),
         (logging.handlers.QueueListener, "start", _registering),
         (logging.config, "dictConfig", _sparing),
@@ -107,9 +108,9 @@ def _patch() -> None:
     ):
         original = getattr(owner, name)
         setattr(owner, name, wraps(original)(hook(original)))
-
-
-# ---- log calls never raise -------------------------------------------------------------------------------
+    # Bridges such as loguru's find the call site by skipping the frames whose file is that of `logging`.
+    for function in (logging.Logger.handle, logging.Logger.callHandlers, _emit):
+        function.__code__ = function.__code__.replace(co_filename=logging.__file__)
 
 
 def _renaming(make_record: Callable[..., logging.LogRecord]) -> Callable[..., Any]:
@@ -122,16 +123,6 @@ def _renaming(make_record: Callable[..., logging.LogRecord]) -> Callable[..., An
         return make_record(*args, **kwargs)
 
     return make
-
-
-def _guarded(handle: Callable[..., None]) -> Callable[..., Any]:
-    def guarded(logger: logging.Logger, record: logging.LogRecord) -> None:
-        try:
-            handle(logger, record)
-        except Exception as error:  # noqa: BLE001 - the application's filters and handlers
-            report_failure(error)
-
-    return guarded
 
 
 # ---- one record ------------------------------------------------------------------------------------------

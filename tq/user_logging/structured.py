@@ -18,7 +18,8 @@ from tq import logs
 from tq.command_line import escaped_json
 from tq.leaks import masked
 from tq.log_lines import FORMATTED, Coloured, Line, Values, escaped_entry, has_escape, parsed
-from tq.user_logging.listener import Listener, is_standard, report_failure
+from tq.user_logging.guard import guarded, report_failure
+from tq.user_logging.listener import Listener, is_standard
 
 _PROCESS_EVENT: Final = "_process_event"  # structlog documents it for custom wrapper classes.
 _METHODS: Final = ("debug", "info", "msg", "warn", "warning", "error", "exception", "critical", "fatal", "log")
@@ -30,8 +31,12 @@ def install() -> None:
     setattr(base, _PROCESS_EVENT, _observed(getattr(base, _PROCESS_EVENT)))
     for level in (logging.NOTSET, *logs.LEVELS.values(), logging.CRITICAL):
         kind = structlog.make_filtering_bound_logger(level)
+        # These methods can fail outside the processors, for example if a message does not fit its arguments.
         for name in _METHODS:
-            setattr(kind, name, _guarded(getattr(kind, name)))
+            method = getattr(kind, name)
+            setattr(kind, name, _transparent(guarded(method), method))
+            if hasattr(kind, f"a{name}"):
+                setattr(kind, f"a{name}", _guarded_async(getattr(kind, f"a{name}")))
 
 
 def _transparent(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
@@ -40,12 +45,10 @@ def _transparent(hook: Callable[..., Any], original: Callable[..., Any]) -> Call
     return update_wrapper(FunctionType(hook.__code__, namespace, closure=hook.__closure__), original)
 
 
-def _guarded(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Catch the errors that occur outside the processors, such as a message that does not fit its arguments."""
-
-    def log(*args: Any, **kwargs: Any) -> Any:
+def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
+    async def log(*args: Any, **kwargs: Any) -> Any:
         try:
-            return method(*args, **kwargs)
+            return await method(*args, **kwargs)
         except Exception as error:  # noqa: BLE001 - logging must not fail a task
             report_failure(error)
             return None
@@ -54,23 +57,28 @@ def _guarded(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _observed(process: Callable[..., Any]) -> Callable[..., Any]:
-    def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
-        try:
-            args, kwargs = process(bound, method, event, values)
-        except Exception as error:  # noqa: BLE001 - the application's processors
-            report_failure(error)
-            raise structlog.DropEvent from None
-        if len(args) != 1 or not isinstance(args[0], str):
+    def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
+        args, kwargs = process(bound, method, event, values)
+        if len(args) != 1 or not isinstance(args[0], (str, bytes)):
             return args, kwargs
+        stream = getattr(getattr(bound, "_logger", None), "_file", None)
+        is_console = isinstance(stream, logs.Lines) or is_standard(stream)
         text = args[0]
+        if isinstance(text, bytes):  # from a serializer such as orjson
+            return (_admitted(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
         if "\x1b" in text and not isinstance(text, Line):
             logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
             if not has_escape(structlog.contextvars.get_contextvars() | logged):
                 text = Coloured(text)
-        stream = getattr(getattr(bound, "_logger", None), "_file", None)
-        if isinstance(stream, logs.Lines) or is_standard(stream):
-            text = _admitted(text, method)
-        return (text,), kwargs
+        return (_admitted(text, method) if is_console else text,), kwargs
+
+    observe_safely = _transparent(guarded(_transparent(observe, process)), process)
+
+    def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
+        result = observe_safely(bound, method, event, values)
+        if result is None:
+            raise structlog.DropEvent
+        return result
 
     return _transparent(process_event, process)
 

@@ -17,7 +17,8 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 SERVER = """
-import datetime, json, logging, logging.config, logging.handlers, os, queue, sys, traceback
+import asyncio, contextlib, datetime, io, json, logging, logging.config, logging.handlers, os, queue, signal, sys
+import threading, traceback
 import structlog
 from tests.unit.worker.jobs import a_context
 from tq.worker import log as worker_log
@@ -67,6 +68,7 @@ for request in iter(sys.stdin.readline, ""):
     if os.fork():
         print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
         continue
+    signal.alarm(20)  # ends a case that hangs
     os.chdir(folder)
     os.dup2(os.open("worker.log", os.O_WRONLY | os.O_CREAT), 1)
     os.dup2(1, 2)
@@ -230,6 +232,7 @@ def test_any_value_can_be_logged(run: Run, values: str, format_: str) -> None:
     ("setup", "task"),
     [
         ("", "slog.info('%d SECRET', 'x')"),
+        ("", "asyncio.run(slog.ainfo('%d SECRET', 'x'))"),
         ("console(filter=lambda record: 1 / 0)", "log.info('SECRET')"),
         ("structlog.configure([lambda *_: 1 / 0], structlog.stdlib.BoundLogger)", "slog.info('SECRET')"),
     ],
@@ -285,3 +288,112 @@ def test_the_colours_of_the_applications_format_stay(run: Run, setup: str, logge
     result = run(setup, f"{logger}.info('paid')")
     assert "\x1b[0m" in result.log
     assert "x1b" not in result.log + result.kept
+
+
+def test_a_handler_that_walks_the_stack_finds_the_call_site(run: Run) -> None:
+    setup = """
+class Bridge(logging.Handler):
+    def emit(self, record):
+        frame = sys._getframe(1)
+        while frame.f_code.co_filename == logging.__file__:
+            frame = frame.f_back
+        print("called by", frame.f_code.co_name)
+add(Bridge())
+"""
+    assert "called by pay" in run(setup, "def pay(): log.info('paid')\npay()").log
+
+
+@pytest.mark.parametrize("call", ["log.info('shown %r', self)", "slog.info('shown', order=self)"])
+def test_a_value_that_logs_itself_does_not_hang_the_task(run: Run, call: str) -> None:
+    setup = f"console()\nclass Order:\n    def __repr__(self):\n        {call}\n        return 'Order'"
+    lines = run(setup, "repr(Order()); log.info('next')", "json").lines
+    assert [line["error"] for line in lines if line["level"] == "error"] == ["RecursionError"]
+    assert lines[-1]["event"] == "next"
+
+
+SIGNAL = "signal.raise_signal(signal.SIGUSR1)"
+
+
+@pytest.mark.parametrize(
+    ("setup", "logger"),
+    [(f"console(filter=lambda record: {SIGNAL})", "log"), (f"structlog.configure([lambda *_: {SIGNAL}])", "slog")],
+)
+def test_an_exception_from_a_signal_handler_reaches_the_task(run: Run, setup: str, logger: str) -> None:
+    task = f"""
+def time_out(*_): raise TimeoutError
+signal.signal(signal.SIGUSR1, time_out)
+try: {logger}.info('paid')
+except TimeoutError: print('interrupted')
+"""
+    assert run(setup, task).log == "interrupted\n"
+
+
+def test_a_log_call_does_not_swallow_the_soft_time_limit_of_celery(run: Run) -> None:
+    task = f"""
+from tq.contrib.under_celery.time_limits import SoftTimeLimitExceeded, TimeLimits
+class Slow:
+    def __str__(self): {SIGNAL}
+try:
+    with TimeLimits(3600, None, print): log.info('%s', Slow())
+except SoftTimeLimitExceeded: log.info('cleaning up')
+"""
+    assert run("console()", task).kept.endswith("cleaning up")
+
+
+def test_a_child_forked_while_another_thread_writes_can_log(run: Run) -> None:
+    task = """
+from tq import logs
+parent, writing, done = os.getpid(), threading.Event(), threading.Event()
+class Stalled:
+    def write(self, data):
+        if os.getpid() == parent:
+            writing.set()
+            done.wait()
+        return os.write(2, data)
+logs.configure('info', 'text', raw=Stalled())
+threading.Thread(target=slog.info, args=['parent']).start()
+writing.wait()
+if not os.fork():
+    signal.alarm(10)
+    slog.info('from the child')
+    os._exit(0)
+os.wait()
+"""
+    assert "from the child" in run("", task).log
+
+
+def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
+    task = """
+from tq import logs
+class Pipe:
+    def write(self, data): return os.write(2, data[:16])
+logs.configure('info', 'json', raw=Pipe())
+worker_log.user_logging.records.install()
+calls = [lambda each=each: [each.info('x' * 2000) for _ in range(10)] for each in (log, slog, log, slog)]
+threads = [threading.Thread(target=call) for call in calls]
+[thread.start() for thread in threads], [thread.join() for thread in threads]
+"""
+    assert len(run("", task, "json").lines) == 40
+
+
+def test_lines_that_structlog_renders_as_bytes_are_masked_and_kept(run: Run) -> None:
+    renderer = "structlog.processors.JSONRenderer(lambda values, **_: json.dumps(values).encode())"
+    setup = f"structlog.configure([{renderer}], logger_factory=structlog.BytesLoggerFactory())"
+    result = run(setup, "slog.info('tq://SECRET@broker')", "json")
+    assert (len(result.lines), result.kept.count("@broker")) == (1, 1)
+    assert "SECRET" not in result.log + result.kept
+
+
+def test_a_program_can_wrap_standard_output_again(run: Run) -> None:
+    setup = "sys.stdout = io.TextIOWrapper(sys.stdout.detach(), 'utf-8', sys.stdout.errors)"
+    assert run(setup, "print('{}')", "json").lines == [{}]
+
+
+def test_a_task_can_capture_its_own_log(run: Run) -> None:
+    task = """
+with contextlib.redirect_stdout(io.StringIO()) as captured:
+    add(logging.StreamHandler(captured))
+    log.info('paid')
+assert captured.getvalue() == 'paid\\n'
+"""
+    assert run("console()", task).log.count("paid") == 1

@@ -11,6 +11,8 @@ from typing import Any
 
 from celery.exceptions import SoftTimeLimitExceeded
 
+from tq.user_logging.guard import interrupt
+
 
 class TimeLimits:
     """``with`` it, round a task in the main thread.
@@ -65,4 +67,4 @@ class TimeLimits:
         if self._pause_s is not None:
             self._resumed.wait(self._pause_s)
         elif not self._is_over.is_set():
-            raise SoftTimeLimitExceeded
+            interrupt(SoftTimeLimitExceeded())
