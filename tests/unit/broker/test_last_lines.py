@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tq.errors import TqError
+from tq.machine import key_values
 from tq.machine.views.last_lines import key_of
 from tq.protocol import messages as m
 from tq.spec import Retry
@@ -63,3 +64,17 @@ def test_clients_cannot_read_them_as_a_note() -> None:
     _world, peer, _session, grant = running()
     with pytest.raises(TqError):
         peer.call(m.ReadNotes, [key_of(ID, grant[3])])
+
+
+def test_a_purge_removes_the_lines_of_every_attempt() -> None:
+    world, peer, session, grant = running(timeout_ms=1_000)
+    for seq in (2, 3):
+        peer.call(m.Progress, session, [], [[ID, grant[3], "private"]])
+        world.advance_ms(1_100)
+        if seq == 2:
+            peer.call(m.RetryTasks, b"r" * 16, [ID])
+            (grant,) = peer.claim(session, seq)
+    assert traces(peer) == ["private"] * 3
+    peer.call(m.PurgeTasks, b"p" * 16, [ID])
+    world.settle()
+    assert key_values.next_end_ms(world.broker.replica.txn) is None

@@ -176,9 +176,9 @@ class WorkerRequests:
             return  # Log lines are no reason to raise the format, which would prevent a rollback.
         keep_ms = min(last_lines.KEEP_MS_MAX, machine.settings.dead_keep_ms)
         notes: list[Any] = [
-            [int(commands.Note.SET), last_lines.key_of(id, fence), masked(text).encode(), keep_ms]
+            [int(commands.Note.SET), key, value, keep_ms]
             for id, fence, text in self._held(asker, items)[0]
-            if last_lines.are_wanted(txn, id, fence)
+            for key, value in last_lines.notes_for(txn, id, fence, masked(text)).items()
         ]
         if notes:
             size = sum([len(note[1]) + len(note[2]) + ITEM_BYTES for note in notes])

@@ -16,6 +16,7 @@ from tq import limits
 from tq.broker.context import NodeContext
 from tq.broker.forwarding.confirming import Confirming
 from tq.broker.forwarding.other_nodes import OtherNodes
+from tq.broker.leader import purged_lines
 from tq.broker.leader.adding import Adding
 from tq.broker.leader.claims import Claims
 from tq.broker.leader.copies import Copies
@@ -40,6 +41,7 @@ from tq.machine import commands
 from tq.machine.answers import Applied
 from tq.machine.commands import FORMAT
 from tq.machine.views import queries
+from tq.words import EventKind
 
 
 class Leadership:
@@ -164,6 +166,8 @@ class Leadership:
         if applied.ready:
             self.claims.became_ready(applied.ready)
         self.claims.feed_rest()
+        purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
+        purged_lines.remove(self._replica.applier.txn, purged, self.proposer.propose)
 
     def _formed(self, answer: object, index: int) -> None:
         if isinstance(answer, Exception):

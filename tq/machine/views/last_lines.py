@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tq import limits
+from tq import cbor, limits
 from tq.machine import key_values
 from tq.machine.attempts import history
 from tq.machine.tasks import task as t
@@ -21,7 +21,9 @@ from tq.store.txn import ReadTxn
 from tq.words import State
 
 KEEP_MS_MAX: Final = 7 * 86_400_000
-"""A note expires independently of its task, so it is not kept as long as a dead task can be."""
+"""The leader removes the notes of a purged task. This limit also covers those that it misses, as during a failover."""
+
+_FENCES: Final = "fences"
 
 _ERRORS: Final = {
     history.TIMED_OUT: None,  # The row has an error of its own.
@@ -30,20 +32,32 @@ _ERRORS: Final = {
 }
 
 
-def key_of(id: bytes, fence: int) -> str:
+def key_of(id: bytes, fence: int | str) -> str:
     """Return the note's key. It is longer than the protocol allows, so no client can read or write the note."""
     return f"last lines {id.hex()} {fence}".ljust(limits.KEY_CHARS_MAX + 1)
 
 
-def are_wanted(txn: ReadTxn, id: bytes, fence: int) -> bool:
-    """Return whether the attempt is still running, or ended without a report from its worker."""
+def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes]:
+    """Return the notes that store the lines, if the attempt is running or ended without a report from its worker.
+
+    The second note lists the task's fences, so that ``keys_of_purged`` finds the lines when the history is gone.
+    """
     raw = txn.get(Table.TASKS, id)
     if raw is None:
-        return False
+        return {}
     task = t.unpack(id, raw)
-    if task.state is State.RUNNING and task.fence == fence:
-        return True
-    return any(row[1] == fence and row[0] in _ERRORS for row, _size in history.rows_back(txn, task))
+    rows = [row for row, _size in history.rows_back(txn, task)]
+    is_running = task.state is State.RUNNING and task.fence == fence
+    if not is_running and not any(row[1] == fence and row[0] in _ERRORS for row in rows):
+        return {}
+    fences = sorted({task.fence, *(row[1] for row in rows)})
+    return {key_of(id, fence): text.encode(), key_of(id, _FENCES): cbor.dumps(fences)}
+
+
+def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
+    """Return the keys of the notes that a purged task has left behind."""
+    note = key_values.read(txn, key_of(id, _FENCES))
+    return [] if note is None else [key_of(id, fence) for fence in (*cbor.loads(note[1]), _FENCES)]
 
 
 def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> None:
