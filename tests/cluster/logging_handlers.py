@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import logging.config
 import os
@@ -73,6 +74,12 @@ def slow(payload: bytes, ctx: Context) -> None:
 async def slow_on_trio(payload: bytes, ctx: Context) -> None:
     log.info("waiting")
     await trio.sleep_forever()
+
+
+@HANDLERS.handler("slow asyncio", executor="asyncio")
+async def slow_on_asyncio(payload: bytes, ctx: Context) -> None:
+    log.info("waiting")
+    await asyncio.Event().wait()
 
 
 @HANDLERS.handler("killed", executor="process")

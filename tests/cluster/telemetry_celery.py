@@ -10,6 +10,7 @@ from pathlib import Path
 
 from celery import Celery, signals
 from opentelemetry import trace
+from sentry_sdk.integrations.celery import CeleryIntegration
 
 from tests.cluster.telemetry_files import init_sentry, new_provider
 
@@ -19,7 +20,7 @@ app.conf.control_exchange = "telemetry"
 
 @signals.celeryd_init.connect
 def start_sentry(**_arguments):
-    init_sentry()
+    init_sentry(CeleryIntegration())
 
 
 @signals.worker_process_init.connect

@@ -1,4 +1,4 @@
-"""Sentry and OpenTelemetry setups that write to the file in TELEMETRY_FILE, and only when they are flushed."""
+"""Sentry and OpenTelemetry setups that write to the file in TELEMETRY_FILE, and only when tq flushes them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 import sentry_sdk
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
+from sentry_sdk.integrations.atexit import AtexitIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
@@ -48,12 +49,17 @@ class Spans(SpanExporter):
         return SpanExportResult.SUCCESS
 
 
-def init_sentry() -> None:
-    logs = LoggingIntegration(event_level=logging.ERROR)
-    sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Buffer, integrations=[logs])
+def init_sentry(*integrations: Any) -> None:
+    sentry_sdk.init(
+        "http://key@127.0.0.1:1/1",
+        transport=Buffer,
+        integrations=[LoggingIntegration(event_level=logging.ERROR), *integrations],
+        disabled_integrations=[AtexitIntegration()],
+        auto_enabling_integrations=False,  # They import every installed framework, which takes seconds.
+    )
 
 
-def new_provider() -> TracerProvider:
-    provider = TracerProvider()
+def new_provider(*, flushes_at_exit: bool = False) -> TracerProvider:
+    provider = TracerProvider(shutdown_on_exit=flushes_at_exit)
     provider.add_span_processor(BatchSpanProcessor(Spans(), schedule_delay_millis=HOUR_MS))
     return provider

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 
 from tests.cluster.telemetry_files import init_sentry, new_provider
 from tq import App, current
@@ -22,7 +21,6 @@ def in_thread() -> None:
 
 @app.task(name="process", executor="process")
 def in_process() -> None:
-    threading.Thread(target=threading.Event().wait, daemon=False).start()  # keeps atexit from running
     raise KeyError
 
 

@@ -29,6 +29,7 @@ def say() -> str:
 
 @app.task(queue="words")
 def ask() -> str:
+    print("\\x1b]0;title\\x07\\rbroker | forged", flush=True)
     return input("? ")
 """
 
@@ -90,6 +91,8 @@ def test_it_runs_reloads_and_leaves_nothing(ground: Ground) -> None:
     assert dev.interrupt() == 0
     assert dev.folders == []
     assert not any(child.is_running() for child in children)
+    assert "title" in dev.said
+    assert not set(b"\x1b\x07\r") & set(dev.process.log.read_bytes())
     lines = dev.said.splitlines()
     assert all(re.match(r"(dev   |tasks |broker|worker) \| ", line) for line in lines)
     assert f"dev    |   export TQ_BROKERS={dev.address}" in lines

@@ -36,17 +36,19 @@ def test_what_a_task_logs_is_not_lost(ground: Ground, shared_broker: Broker, cli
         assert_kept(end)
 
 
-def test_timeouts_and_crashes_keep_their_last_lines(
+def test_timeouts_deadlines_and_crashes_keep_their_last_lines(
     ground: Ground, shared_broker: Broker, client: Client, queue: str
 ) -> None:
     environ = {"TQ_TEST_FOLDER": str(ground.folder)}
-    worker = ground.worker(
-        shared_broker, "tests.cluster.logging_handlers", "--queues", queue, name="worker", path=[ROOT], environ=environ
-    )
+    options = ["--queues", queue, "--concurrency", "8"]
+    worker = ground.worker(shared_broker, "tests.cluster.logging_handlers", *options, path=[ROOT], environ=environ)
     worker.start()
     outcomes = {client.submit("killed", queue=queue).id: "crashed"}
-    for name in ("slow thread", "slow process", "slow trio"):
+    client.wait(*outcomes, WAIT_S)  # The worker must be ready before a deadline starts to count.
+    for name in ("slow thread", "slow process", "slow trio", "slow asyncio"):
         outcomes[client.submit(name, queue=queue, retry=Retry(max_attempts=1), timeout=2).id] = "timed_out"
+    for name in ("slow thread", "slow asyncio"):
+        outcomes[client.submit(name, queue=queue, deadline=2).id] = "deadline"
     for id in outcomes:
         client.wait(id, WAIT_S)
     assert worker.stop() == 0

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,7 +16,7 @@ import psutil
 import pytest
 from celery import Celery
 
-from tests.cluster.processes import ROOT, Broker, Ground, eventually
+from tests.cluster.processes import ROOT, SHORT_LEASES, Broker, Ground, eventually
 from tests.cluster.sentry_server import sentry_server
 from tq import Client, Retry
 
@@ -79,6 +80,12 @@ def test_the_celery_worker_responds_to_pings_while_it_can_run_tasks(
         app.conf.control_exchange = "telemetry"
         eventually("a response", lambda: app.control.ping([node], timeout=0.5) == [{node: {"ok": "pong"}}], worker)
         assert app.control.ping(timeout=WAIT_S, limit=1) == [{node: {"ok": "pong"}}]
+        with app.producer_or_acquire() as producer:
+            producer.publish({"method": "ping", "destination": 7}, exchange=app.control.mailbox.exchange)  # malformed
+        command = [sys.executable, "-m", "celery", "-A", "tests.cluster.telemetry_celery", "inspect", "ping"]
+        command += ["--destination", node, "--timeout", str(WAIT_S), "--json"]
+        probe = subprocess.run(command, cwd=ROOT, env=os.environ | environ, capture_output=True, check=True)
+        assert json.loads(probe.stdout) == {node: {"ok": "pong"}}
         assert app.control.ping(["celery@elsewhere"], timeout=0.2) == []
         (main,) = psutil.Process(worker.pid).children()
         os.kill(main.pid, signal.SIGKILL)
@@ -88,8 +95,10 @@ def test_the_celery_worker_responds_to_pings_while_it_can_run_tasks(
 
 @pytest.mark.parametrize("kind", ["celery", "tq"])
 def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: Ground, tmp_path: Path) -> None:
+    if find_spec("opentelemetry.instrumentation") is None and not os.environ.get("CI"):
+        pytest.skip("opentelemetry-instrumentation-celery is not installed: run `make install`")
     module, file = "tests.cluster.telemetry_beat", tmp_path / "telemetry"
-    broker = ground.broker()
+    broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     url, celery = f"tq://{broker.address}", [sys.executable, "-m", "celery", "-A", module]
     with (
@@ -105,23 +114,28 @@ def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: G
             worker = ground.worker(broker, module, "--celery", "--concurrency", "1", path=[ROOT], environ=environ)
         beat.start()
         worker.start()
-        eventually("the schedules are stored", lambda: len(client.crons()) == 3, beat)
+        eventually("the schedules are stored", lambda: len(client.crons()) == 4, beat)
         beat.stop()
+        if kind == "tq":  # first, because the kill loses the spans that the process has buffered
+            app.AsyncResult(client.run_cron("killed")).get(WAIT_S)
         runs = [client.run_cron(name) for name in ("unmonitored", "succeeds", "succeeds", "fails")]
         results = [app.AsyncResult(id).get(WAIT_S, propagate=False) for id in runs]
         assert worker.stop() == 0
-        check_ins = [sentry.check_ins.get(timeout=WAIT_S) for _ in range(6)]
+        check_ins = [sentry.check_ins.get(timeout=WAIT_S) for _ in range(10 if kind == "tq" else 6)]
         assert sentry.check_ins.empty()
 
     by_run: dict[str, list[str]] = {}
     for check_in in check_ins:
         by_run.setdefault(check_in["check_in_id"], [check_in["monitor_slug"]]).append(check_in["status"])
         assert check_in["monitor_config"] == {"schedule": {"type": "crontab", "value": "0 0 1 1 *"}, "timezone": "UTC"}
+    if kind == "tq":  # The crash is reported by one process while another one runs the task again.
+        killed = by_run.pop(next(id for id, run in by_run.items() if run[0] == "killed"))
+        assert sorted(killed[1:]) == ["error", "in_progress", "in_progress", "ok"]
     assert sorted(by_run.values()) == [["fails", "in_progress", "error"], *[["succeeds", "in_progress", "ok"]] * 2]
     assert [header for _trace, header in results[:3]] == [None, "kept", "kept"]
     assert len({trace for trace, _header in results[:3]}) == 3
-    if find_spec("opentelemetry.instrumentation") is not None:
-        by_trace: dict[int, list[tuple[str, bool]]] = {}
-        for span in records(file, "span"):
+    by_trace: dict[int, list[tuple[str, bool]]] = {}
+    for span in records(file, "span"):
+        if span["span"].endswith("/report"):
             by_trace.setdefault(span["trace"], []).append((span["span"], span["has_parent"]))
-        assert list(by_trace.values()) == [[("apply_async/report", False), ("run/report", True)]] * 4
+    assert list(by_trace.values()) == [[("apply_async/report", False), ("run/report", True)]] * 4

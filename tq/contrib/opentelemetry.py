@@ -13,6 +13,7 @@ no context is propagated.
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -29,6 +30,7 @@ from tq.client.specs import TaskSpec
 from tq.client.steps import T, Verb
 from tq.contrib.propagation import with_context
 from tq.errors import TqError
+from tq.log_lines import safe_str
 from tq.verdicts import RetryAfter, Snooze, Verdict, deciding
 from tq.version import VERSION
 from tq.worker.attempts.failure import Failure
@@ -66,6 +68,7 @@ class TracingClient(ClientMiddleware):
     """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
+        self._provider = tracer_provider  # Neither a tracer nor the registry for flushing keeps it alive.
         self._tracer = _tracer(tracer_provider)
 
     def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
@@ -119,9 +122,23 @@ class TracingClient(ClientMiddleware):
 
 
 def _fail(span: Span, error: BaseException) -> None:
-    kind = type(error)
-    span.set_attribute("error.type", f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."))
-    span.set_status(Status(StatusCode.ERROR, f"{kind.__name__}: {error}"))
+    span.set_attribute("error.type", _name_of(error))
+    span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {safe_str(error)}"))
+
+
+def _record(span: Span, error: BaseException) -> None:
+    """Add an exception event. ``record_exception`` would raise if the error's ``__str__`` does."""
+    attributes = {
+        "exception.type": _name_of(error),
+        "exception.message": safe_str(error),
+        "exception.stacktrace": "".join(traceback.format_exception(error)),
+        "exception.escaped": "False",
+    }
+    span.add_event("exception", attributes)
+
+
+def _name_of(error: BaseException) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
 
 
 class TracingWorker(Observer):
@@ -135,6 +152,7 @@ class TracingWorker(Observer):
     """
 
     def __init__(self, *, child: bool = False, tracer_provider: trace.TracerProvider | None = None) -> None:
+        self._provider = tracer_provider  # Neither a tracer nor the registry for flushing keeps it alive.
         self._tracer = _tracer(tracer_provider)
         self._is_child = child
 
@@ -169,7 +187,7 @@ class TracingWorker(Observer):
                     span.add_event("snoozed")
                 else:
                     if not isinstance(error, Verdict) or isinstance(error, RetryAfter):
-                        span.record_exception(error)
+                        _record(span, error)
                     _fail(span, error)
                 raise
 

@@ -202,3 +202,22 @@ def test_a_suspension_is_not_an_error_but_a_rejected_result_is(traced: Traced) -
     first, second = traced.spans(SpanKind.CONSUMER)
     assert (first.status.status_code, [event.name for event in first.events]) == (StatusCode.UNSET, ["suspended"])
     assert (second.status.status_code, (second.attributes or {})["error.type"]) == (StatusCode.ERROR, "ResultTooLarge")
+
+
+def test_an_error_that_cannot_be_printed_stays_the_tasks_error(traced: Traced) -> None:
+    class Unprintable(Exception):
+        def __str__(self) -> str:
+            raise KeyError
+
+    @traced.app.task(retry=Retry(max_attempts=1))
+    def fail() -> None:
+        raise Unprintable
+
+    with memory_broker() as broker, traced.app.use(broker.new_client()):
+        broker.worker(traced.app)
+        handle = fail.options(headers={"traceparent": "invalid", "baggage": "=,;"}).submit()
+        with pytest.raises(TaskFailed):
+            handle.result(timeout=10)
+        assert handle.status().error[0].endswith("Unprintable")
+    (span,) = traced.spans(SpanKind.CONSUMER)
+    assert (span.status.status_code, [event.name for event in span.events]) == (StatusCode.ERROR, ["exception"])

@@ -123,6 +123,58 @@ def test_privacy_options_apply_to_task_arguments(init: Init, has_variables: bool
     assert not [frame for frame in frames if frame["module"].startswith("tq.") and "vars" in frame]
 
 
+def test_an_argument_that_sentry_scrubs_by_name_appears_nowhere(init: Init) -> None:
+    # Version 2 scrubs by default. Version 3 does so only in denylist mode, also for a plain `capture_exception`.
+    events = init() if IS_SDK_2 else init(data_collection={"stack_frame_variables": {"mode": "denylist"}})
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(retry=ONCE)
+    def log_in(user: str, password: str) -> None:
+        raise ValueError
+
+    run_to_failure(app, log_in, "ada".upper(), "hunter".upper())
+    assert "ada".upper() in json.dumps(events)
+    assert "hunter".upper() not in json.dumps(events)
+
+
+def test_a_task_starts_without_the_scope_of_earlier_tasks(init: Init) -> None:
+    events = init()
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(retry=ONCE)
+    def fail(user: str) -> None:
+        sentry_sdk.set_tag(user, "yes")
+        sentry_sdk.add_breadcrumb(message=user)
+        raise ValueError
+
+    with memory_broker() as broker, app.use(broker.new_client()):
+        broker.worker(app)
+        for user in ("ada", "bob"):
+            with pytest.raises(TaskFailed):
+                fail.options(headers={"sentry-trace": "invalid", "baggage": "=,sentry-;"}).submit(user).result(10)
+    assert "ada" not in events[1]["tags"]
+    assert [crumb["message"] for crumb in events[1]["breadcrumbs"]["values"]] == ["bob"]
+
+
+def test_an_error_that_cannot_be_printed_is_reported_and_stays_the_tasks_error(init: Init) -> None:
+    class Unprintable(Exception):
+        def __str__(self) -> str:
+            raise KeyError
+
+    events = init()
+    app = App(worker_middleware=[SentryWorker()])
+
+    @app.task(retry=ONCE)
+    def fail() -> None:
+        raise Unprintable
+
+    with memory_broker() as broker, app.use(broker.new_client()):
+        broker.worker(app)
+        with pytest.raises(TaskFailed, match="Unprintable"):
+            fail.submit().result(timeout=10)
+    assert len(events) == 1
+
+
 @pytest.mark.parametrize("retried", [False, True])
 def test_a_suspension_is_not_an_error(init: Init, retried: bool) -> None:
     events = init()

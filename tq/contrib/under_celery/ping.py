@@ -67,7 +67,10 @@ class PingResponder:
 
     def _on_message(self, body: Any, message: Any) -> None:
         if isinstance(body, dict) and body.get("method") == "ping" and self._is_healthy():
-            self._node.handle_message(body, message)
+            try:
+                self._node.handle_message(body, message)
+            except (TypeError, ValueError, KeyError, AttributeError) as error:
+                log.warning("tq: ignored a malformed ping request: %r", error)
 
 
 def _pong(_state: object, **_arguments: object) -> dict[str, str]:
