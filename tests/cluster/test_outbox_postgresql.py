@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from itertools import count
 from typing import Any
 
 import attrs
 import psycopg
+import psycopg2
 import pytest
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
 from tests.cluster.processes import ROOT, Broker, Ground, eventually
 from tests.postgresql import Server, pgbouncer, postgresql
-from tq import Client
+from tq import AsyncClient, Client
 from tq.bench.processes import Process
 from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.testing import memory_broker
@@ -157,6 +161,59 @@ def test_a_relay_leaves_no_state_on_a_pooled_connection(shop: Shop, program: str
         assert shop.query("SELECT pg_listening_channels()", port) == []
         assert shop.query("SELECT name FROM pg_prepared_statements", port) == []
         assert relay.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("driver", "options"),
+    [(psycopg, {}), (psycopg, {"cursor_factory": psycopg.RawCursor}), (psycopg2, {})],
+    ids=["psycopg", "raw cursor", "psycopg2"],
+)
+def test_each_driver_writes_rows_of_its_transaction(shop: Shop, driver: Any, options: dict[str, Any]) -> None:
+    create_tables(shop.url())
+    payload = bytes(range(256))
+    with memory_broker() as broker, closing(driver.connect(shop.url(), **options)) as connection:
+        with outbox(connection):
+            broker.client.submit("ship")
+            connection.rollback()
+            kept = broker.client.submit("ship", payload)
+            connection.commit()
+        assert Relay(shop.url(), broker.client).send() == 1
+        assert broker.client.get(kept.id).payload == payload
+
+
+@pytest.mark.parametrize("is_scoped", [False, True])
+def test_concurrent_submissions_share_an_asynchronous_session(shop: Shop, is_scoped: bool) -> None:
+    async def submit() -> None:
+        engine = create_async_engine(shop.url().replace("postgresql:", "postgresql+psycopg:"))
+        make = async_sessionmaker(engine)
+        session = async_scoped_session(make, asyncio.current_task) if is_scoped else make()
+        async with AsyncClient(shop.broker.address) as client:
+            with outbox(session):
+                await asyncio.gather(*(client.submit("ship") for _ in range(3)))
+        await session.commit()
+        await engine.dispose()
+
+    create_tables(shop.url())
+    asyncio.run(submit())
+    assert shop.query("SELECT COUNT(*) FROM tq_outbox") == [3]
+
+
+def test_tables_can_be_created_concurrently(shop: Shop) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(create_tables, [shop.url()] * 8))
+    assert shop.query("SELECT COUNT(*) FROM tq_outbox") == [0]
+
+
+def test_a_database_without_an_encoding(server: Server) -> None:
+    with psycopg.connect(server.url, autocommit=True) as connection:
+        connection.execute("CREATE DATABASE ascii ENCODING 'SQL_ASCII' TEMPLATE template0")
+    url = server.url.replace("/postgres?", "/ascii?")
+    create_tables(url)
+    with memory_broker() as broker:
+        with psycopg.connect(url) as connection, outbox(connection):
+            submitted = broker.client.submit("ship")
+        Relay(url, broker.client).send()
+        assert broker.client.states([submitted.id]) == ["pending"]
 
 
 @pytest.mark.parametrize("program", ["tq", "django"])

@@ -171,9 +171,18 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             wait: wait so many seconds for the end and return it.
 
         Raises:
-            NotFound: unknown. WaitTimeout: ``wait`` is over.
+            NotFound: the brokers do not know the task, so nothing was cancelled. A task in an outbox will still run.
+            WaitTimeout: ``wait`` is over.
         """
-        state = _one((yield from self.cancel_many([id], grace=grace, timeout=timeout)))
+        changes = yield from self.cancel_many([id], grace=grace, timeout=timeout)
+        error = changes[0].error
+        if isinstance(error, NotFound) and not error.detail.get("purged"):
+            raise NotFound(
+                f"{error.message}. Nothing was cancelled: if the task is still in an outbox, it will run unless you "
+                "cancel it again after the relay has delivered it",
+                detail=error.detail,
+            )
+        state = _one(changes)
         if wait is None or state in END_NAMES:
             return state
         return (yield from self.wait(id, wait)).state
@@ -387,7 +396,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         self, node: str, incarnation: bytes | None, *, timeout: float | None = None
     ) -> Verb[dict[str, Any]]:
         """Have the cluster admit another data directory for a node that lost its own; it must not run.
-        None: ask only whether that could be done now. See docs/recovery.md. Returns {} then, else
+        None: ask only whether that could be done now. See docs/backup.md. Returns {} then, else
         cluster, index and members, for the directory.
 
         Raises:

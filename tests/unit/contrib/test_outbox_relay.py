@@ -153,6 +153,17 @@ def test_a_corrupt_lease_is_replaced(url: str, connection: sqlite3.Connection, b
     assert Relay(url, app).send() == 1
 
 
+def test_the_report_escapes_every_column(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    submit(connection, 1)
+    text = "a\x1b[2J\nrow 9: \u202e\x9b\r"
+    with connection:
+        connection.execute("UPDATE tq_outbox SET task = :t, type = :t, queue = :t, error = :t", {"t": text})
+        connection.execute("INSERT INTO tq_outbox_relay VALUES (1, ?, ?)", (text, 2**62))
+    lines = desk.report(open_database(url)).text().split("\n")
+    assert len(lines) == 3
+    assert all(line.isprintable() for line in lines)
+
+
 # ---- invalid arguments ---------------------------------------------------------------------------------
 
 

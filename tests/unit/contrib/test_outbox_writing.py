@@ -12,14 +12,17 @@ from typing import Any
 import pytest
 import sqlalchemy
 from asgiref.sync import async_to_sync
+from celery import Celery
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connection as django_connection
 from django.db import transaction
 from django.test.utils import override_settings
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from tests.unit.contrib.django_site import FILES
-from tq import App, InvalidRequest, InvalidState, Retry, current, step
+from tq import App, InvalidRequest, InvalidState, NotFound, Retry, current, group, step
+from tq.contrib.django.celery_commits import patch_celery
 from tq.contrib.django.models import OutboxRow
 from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.testing import MemoryBroker, memory_broker
@@ -98,6 +101,86 @@ def test_objects_without_a_transaction_are_rejected(path: str) -> None:
     for given in (engine, sessionmaker(engine), Session, closed, ambiguous, transaction.atomic()):
         with pytest.raises(InvalidRequest):
             outbox(given)
+
+
+def test_a_session_that_is_bound_by_model_writes_to_its_only_database(broker: MemoryBroker, path: str) -> None:
+    engine = sqlalchemy.create_engine(f"sqlite:///{path}")
+    table = sqlalchemy.Table("orders", sqlalchemy.MetaData())
+    with Session(binds={table: engine}) as session, outbox(session):
+        ship.submit(1)
+        session.rollback()
+        kept = ship.submit(2)
+        session.commit()
+    engine.dispose()
+    Relay(f"sqlite:///{path}", app).send()
+    assert [task.id for task in broker.client.list().tasks] == [kept.id]
+
+
+def test_a_thread_that_inherits_the_block_writes_to_its_scoped_session(broker: MemoryBroker, path: str) -> None:
+    engine = sqlalchemy.create_engine(f"sqlite:///{path}")
+    scoped = scoped_session(sessionmaker(engine))
+    with outbox(scoped):
+        asyncio.run(asyncio.to_thread(ship.submit, 1))
+        scoped.commit()
+        scoped.remove()
+        ship.submit(2)
+        scoped.commit()
+    scoped.remove()
+    engine.dispose()
+    assert Relay(f"sqlite:///{path}", app).send() == 2
+
+
+def test_a_misplaced_database_address_is_not_quoted() -> None:
+    address = "postgresql://shop:Tr0ub4dor@db/shop"
+    with pytest.raises(InvalidRequest) as invalid:
+        outbox(address)
+    with override_settings(TQ_OUTBOX=address), pytest.raises(ImproperlyConfigured) as misconfigured:
+        ship.submit(7)
+    assert "Tr0ub4dor" not in f"{invalid.value} {invalid.value.detail} {misconfigured.value}"
+
+
+def test_cancelling_an_undelivered_task_fails_and_names_the_outbox(broker: MemoryBroker, path: str) -> None:
+    with closing(sqlite3.connect(path)) as connection, connection, outbox(connection):
+        handles: list[Any] = [ship.submit(1), ship.task(2).then(ship.task(3)).submit(), group([ship.task(4)]).submit()]
+    for handle in handles:
+        with pytest.raises(NotFound, match="outbox"):
+            handle.cancel()
+    Relay(f"sqlite:///{path}", app).send()
+    assert [handle.cancel() for handle in handles] == ["cancelled"] * 3
+
+
+@pytest.mark.usefixtures("django_outbox")
+@pytest.mark.parametrize("method", ["delay_on_commit", "apply_async_on_commit"])
+def test_celery_calls_on_commit_are_rows_of_the_transaction(method: str) -> None:
+    patch_celery()
+    base = "celery.contrib.django.task:DjangoTask"
+    with Celery("shop", broker="tq://127.0.0.1:1", task_cls=base, set_as_current=False) as celery:
+
+        @celery.task(shared=False)
+        def pack() -> None: ...
+
+        call = getattr(pack, method)
+        with suppress(ArithmeticError), transaction.atomic():
+            call()
+            raise ArithmeticError
+        with transaction.atomic():
+            call()
+            assert OutboxRow.objects.count() == 1
+    assert OutboxRow.objects.count() == 1
+
+
+@pytest.mark.usefixtures("django_outbox")
+def test_a_manual_django_transaction_has_an_outbox(broker: MemoryBroker) -> None:
+    transaction.set_autocommit(False)
+    try:
+        ship.submit(1)
+        transaction.rollback()
+        kept = ship.submit(2)
+        transaction.commit()
+    finally:
+        transaction.set_autocommit(True)
+    assert [row.task for row in OutboxRow.objects.all()] == [kept.id]
+    assert broker.client.list().tasks == []
 
 
 async def submit_awaited() -> None:

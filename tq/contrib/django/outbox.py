@@ -18,6 +18,7 @@ from django.utils.connection import ConnectionProxy
 
 from tq.client.kept import ALWAYS, Kept
 from tq.contrib.django.threads import Reachable, reachable_connections, track_connections
+from tq.contrib.outbox.addresses import quoted
 from tq.contrib.outbox.relay import RUNNING
 from tq.contrib.outbox.writing import Rows, insert_with_cursor, rows_of
 
@@ -32,7 +33,7 @@ def alias_here() -> str | None:
     if alias is None or (isinstance(alias, str) and alias in connections):
         return alias
     raise ImproperlyConfigured(
-        f"TQ_OUTBOX = {alias!r} is not the alias of a database. Set it to one of {list(connections)}, or to None to "
+        f"TQ_OUTBOX = {quoted(alias)} is not the alias of a database. Set it to one of {list(connections)}, or to None to "
         "switch the outbox off."
     )
 

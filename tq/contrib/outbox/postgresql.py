@@ -154,7 +154,8 @@ class Postgresql(Database):
     def __init__(self, url: str) -> None:
         self._driver = _driver()
         self.errors = (self._driver.Error, NoResponse)
-        self._parameters = _parse(self._driver, url)
+        # With the encoding of an SQL_ASCII database, psycopg would return text as bytes.
+        self._parameters = {"client_encoding": "UTF8"} | _parse(self._driver, url)
         self._is_ambiguous = addresses.is_ambiguous(url)
         self._connection: Any = None
         self._watchdog = Watchdog(lambda: self._connection)

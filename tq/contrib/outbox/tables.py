@@ -33,6 +33,7 @@ CREATE TABLE tq_outbox_relay (
     until_ms BIGINT NOT NULL
 )""",
 }
+_CREATION_LOCK: Final = int.from_bytes(b"tqoutbox")
 _TYPES: Final = {
     "postgresql": {"seq": "BIGSERIAL PRIMARY KEY", "data": "BYTEA"},
     "sqlite": {"seq": "INTEGER PRIMARY KEY AUTOINCREMENT", "data": "BLOB"},
@@ -90,6 +91,8 @@ def create_tables(url: str) -> None:
         else:
             kind, exists = "postgresql", "SELECT 1 WHERE to_regclass(?) IS NOT NULL"
         with database.transaction():
+            if database.is_postgresql:  # Several instances of an application may start at the same time.
+                database.run(f"SELECT pg_advisory_xact_lock({_CREATION_LOCK})")
             for name, statement in zip(_TABLES, statements(kind), strict=True):
                 if not database.run(exists, name):
                     database.run(statement)

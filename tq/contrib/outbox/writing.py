@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -60,6 +62,7 @@ def insert(placeholders: Sequence[str]) -> str:
 
 _QMARK: Final = insert(["?"] * len(COLUMNS))
 _FORMAT: Final = insert(["%s"] * len(COLUMNS))
+_NUMBERED: Final = insert([f"${number + 1}" for number in range(len(COLUMNS))])
 _NAMED: Final = insert([f":{name}" for name in COLUMNS])
 
 
@@ -75,13 +78,13 @@ def _outbox_for(connection: Any) -> Outbox:
     if _is_instance(connection, "psycopg.AsyncConnection"):
         return TableOutbox(partial(_insert_with_async_cursor, _open(connection)))
     if _is_instance(connection, "sqlalchemy.engine.Connection"):
-        return TableOutbox(partial(_insert_with_sqlalchemy, _open(connection), {}))
+        return _sqlalchemy_outbox(_open(connection), {})
     if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
-        return TableOutbox(partial(_insert_with_sqlalchemy, connection, {}))
+        return _sqlalchemy_outbox(connection, {})
     if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.ext.asyncio.AsyncSession"):
-        return TableOutbox(partial(_insert_with_sqlalchemy, connection, _bind_options(connection)))
+        return _sqlalchemy_outbox(connection, _bind_options(connection))
     if _is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
-        return TableOutbox(partial(_insert_with_sqlalchemy, connection, _bind_options(connection())))
+        return _sqlalchemy_outbox(connection(), _bind_options(connection()), _session_finder(connection))
     if _is_instance(
         connection, "django.db.backends.base.base.BaseDatabaseWrapper", "django.utils.connection.ConnectionProxy"
     ) and hasattr(connection, "in_atomic_block"):
@@ -141,16 +144,51 @@ def _insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
 def insert_with_cursor(connection: Any, rows: Rows) -> None:
     """Insert through a psycopg, psycopg2 or Django connection."""
     with connection.cursor() as cursor:
-        cursor.executemany(_FORMAT, rows)
+        cursor.executemany(_statement_for(cursor), rows)
 
 
 async def _insert_with_async_cursor(connection: Any, rows: Rows) -> None:
     async with connection.cursor() as cursor:
-        await cursor.executemany(_FORMAT, rows)
+        await cursor.executemany(_statement_for(cursor), rows)
 
 
-def _insert_with_sqlalchemy(connection: Any, options: dict[str, Any], rows: Rows) -> Awaitable[None] | None:
+def _statement_for(cursor: Any) -> str:
+    return _NUMBERED if _is_instance(cursor, "psycopg.RawCursor", "psycopg.AsyncRawCursor") else _FORMAT
+
+
+def _session_finder(scoped: Any) -> Callable[[], Any]:
+    """Return a function that finds the session of a scoped session in which a submission belongs.
+
+    A coroutine or thread that inherits the block can have a scope without a session. Nobody would commit a new session
+    there, so it uses the session of the scope that opened the block.
+    """
+    scope = getattr(scoped.registry, "scopefunc", threading.get_ident)
+    opening_scope, opening_session = scope(), scoped()
+
+    def find() -> Any:
+        nonlocal opening_session
+        if scope() == opening_scope:
+            opening_session = scoped()  # `remove()` replaces the session.
+        return scoped() if scoped.registry.has() else opening_session
+
+    return find
+
+
+def _sqlalchemy_outbox(connection: Any, options: dict[str, Any], find: Callable[[], Any] | None = None) -> TableOutbox:
+    """Insert through ``connection``, or through the session of the same kind that ``find`` returns."""
     from sqlalchemy import text
 
-    result = connection.execute(text(_NAMED), [dict(zip(COLUMNS, row, strict=True)) for row in rows], **options)
-    return result if isinstance(result, Awaitable) else None
+    lock = asyncio.Lock()  # A session does not support concurrent calls, which `gather` of `asubmit` would make.
+
+    def execute(rows: Rows) -> Any:
+        values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
+        return (connection if find is None else find()).execute(text(_NAMED), values, **options)
+
+    def insert_blocking(rows: Rows) -> None:
+        execute(rows)
+
+    async def insert_awaited(rows: Rows) -> None:
+        async with lock:
+            await execute(rows)
+
+    return TableOutbox(insert_awaited if hasattr(connection, "run_sync") else insert_blocking)
