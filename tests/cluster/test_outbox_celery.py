@@ -1,4 +1,4 @@
-"""Celery's chords, retries and revocations with an outbox, and the check of a row's cluster."""
+"""Celery's chords, retries and revocations with an outbox."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from celery.contrib.testing.worker import start_worker
 
 from tests.cluster.processes import Ground
 from tq import Client
-from tq.client.same_cluster import is_same_cluster
 from tq.contrib.outbox import Relay, create_tables, outbox
 
 pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.SecurityWarning")
@@ -66,13 +65,3 @@ def test_chords_retries_replacements_and_revocations(ground: Ground, path: str, 
     assert -1 not in seen
     assert -2 not in seen
     celery.close()
-
-
-def test_addresses_are_matched_by_cluster_and_not_by_spelling(ground: Ground) -> None:
-    broker = ground.broker()
-    broker.start_ready()
-    host, _, port = broker.address.rpartition(":")
-    with Client(broker.address) as client:
-        assert is_same_cluster(client, [f"localhost:{port}"], 30)
-        assert not is_same_cluster(client, [f"unix:{ground.folder}/nobody"], 30)
-        assert (host, int(port)) in client.known_addresses

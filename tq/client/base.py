@@ -12,7 +12,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from functools import update_wrapper
-from typing import Any, NoReturn, Self, SupportsIndex
+from typing import TYPE_CHECKING, Any, NoReturn, Self, SupportsIndex
 
 from tq import limits
 from tq.client.clock import SteadyClock
@@ -29,6 +29,9 @@ from tq.errors import Backpressure, TqError
 from tq.protocol.addresses import Address, Addresses
 from tq.protocol.event_filter import Only
 from tq.world import Clock, Random, RealRandom
+
+if TYPE_CHECKING:
+    from tq.dial.tls import Tls
 
 BROKERS_DEFAULT = f"127.0.0.1:{limits.PORT_CLIENT}"
 TIMEOUT_DEFAULT = 30.0
@@ -150,6 +153,11 @@ class ClientBase(Bound):
     def known_addresses(self) -> list[Address]:
         """The ``(host, port)`` pairs that this client was given, followed by those that its cluster has advertised."""
         return [*self._access.addresses, *self._access.pin.members]
+
+    @property
+    def tls_settings(self) -> Tls | None:
+        """The TLS settings of this client's connections, or None if they are unencrypted. For tq's own use."""
+        return self._access.tls
 
     def _session(
         self,

@@ -1,27 +1,45 @@
-"""Checks whether broker addresses from another process belong to the cluster of a client."""
+"""Finds out which cluster the broker addresses from another process belong to."""
 
 from __future__ import annotations
 
+import enum
 import socket
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from tq.client.blocking import Client, verb
-from tq.client.kept import memory_window_ms
+from tq.client.ids import to_bytes
+from tq.client.steps import Verb
+from tq.client.submits import Submits
 from tq.dial.access import Access
-from tq.errors import InvalidRequest, TqError
+from tq.dial.tls import Tls
+from tq.errors import BrokerUnavailable, InvalidRequest, TqError, Unauthenticated
+from tq.protocol import messages as m
 from tq.protocol.addresses import UNIX, Address, parse_one, show
+from tq.protocol.peer import FINGERPRINT, RESTORED_INDEX_MIN, fingerprint
 
-PROBE_S: Final = 1.0
+PROBE_S: Final = 2.0
+_KEY_REQUIRED: Final = "key required"
+"""Replaces the fingerprint of a broker of 0.3.0 or older, which identifies itself only to clients with an API key."""
 
-_connect = verb(memory_window_ms)
+
+class Match(enum.Enum):
+    """How some broker addresses relate to a client's cluster."""
+
+    SAME = enum.auto()
+    OTHER = enum.auto()
+    ALIKE = enum.auto()
+    """Both belong to old brokers that require an API key, so they cannot be told apart."""
+    UNKNOWN = enum.auto()
+    """Something responds there, but it does not identify its cluster."""
+    UNREACHABLE = enum.auto()
 
 
-def is_same_cluster(client: Client, brokers: Sequence[str], timeout: float) -> bool:
-    """Return whether ``brokers`` are known to belong to the cluster of ``client``.
+def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
+    """Return how ``brokers`` relate to the cluster of ``client``.
 
-    That is the case if one of them is, or resolves to, an address that the client was given or that its cluster
-    advertises. Otherwise a broker at these addresses must report the same cluster ID.
+    They match if one of them is, or resolves to, an address that the client was given or that its cluster advertises.
+    Otherwise a broker at these addresses is asked for its cluster. It never receives the client's API key.
 
     Raises:
         TqError: the client's own cluster did not respond within ``timeout`` seconds.
@@ -29,13 +47,34 @@ def is_same_cluster(client: Client, brokers: Sequence[str], timeout: float) -> b
     try:
         addresses = [parse_one(broker) for broker in brokers]
     except InvalidRequest:
-        return False
+        return Match.UNKNOWN
     if not set(addresses).isdisjoint(client.known_addresses):
-        return True
-    _connect(client, timeout)
+        return Match.SAME
+    _applied_index(client, timeout)
     if not _resolved(addresses).isdisjoint(_resolved(client.known_addresses)):
-        return True
-    return _cluster_id_at(addresses) == client.cluster_id
+        return Match.SAME
+    tls = client.tls_settings
+    found = _identify(addresses, tls)
+    if isinstance(found, Match):
+        return found
+    if found == _KEY_REQUIRED:
+        return Match.ALIKE if _identify(client.known_addresses, tls) == _KEY_REQUIRED else Match.UNKNOWN
+    return Match.SAME if found == _fingerprint_of(client) else Match.OTHER
+
+
+def restored_at_ms(client: Client, timeout: float) -> int | None:
+    """Return the approximate time at which the client's cluster was restored, or None if it never was.
+
+    Raises:
+        TqError: the cluster did not respond within ``timeout`` seconds.
+    """
+    index = _applied_index(client, timeout)
+    return index // 1_000 if index >= RESTORED_INDEX_MIN else None
+
+
+@verb
+def _applied_index(verbs: Submits, timeout: float) -> Verb[int]:
+    return (yield from verbs.ask(m.Ping, m.PingReply, timeout)).index
 
 
 def _resolved(addresses: Iterable[Address]) -> set[Address]:
@@ -49,14 +88,24 @@ def _resolved(addresses: Iterable[Address]) -> set[Address]:
     return found
 
 
-def _cluster_id_at(addresses: Sequence[Address]) -> str | None:
-    """Return the cluster ID, or None if no broker responds or the cluster requires an API key."""
-    try:
-        with _AnonymousClient([show(address) for address in addresses], reach=0, name="tq-outbox") as probe:
-            _connect(probe, PROBE_S)
-            return probe.cluster_id
-    except TqError:
-        return None
+def _identify(addresses: Sequence[Address], own_tls: Tls | None) -> str | Match:
+    """Return the fingerprint of the cluster at ``addresses``, or the reason why there is none."""
+    reason = Match.UNREACHABLE
+    for tls in (own_tls, Tls(None) if own_tls is None else None):  # A load balancer may add or remove TLS.
+        try:
+            with _Probe(addresses, tls) as probe:
+                _applied_index(probe, PROBE_S)
+                return _fingerprint_of(probe) or Match.UNKNOWN
+        except Unauthenticated as error:
+            return str(error.detail.get(FINGERPRINT, _KEY_REQUIRED))
+        except TqError as error:
+            if not isinstance(error, BrokerUnavailable):
+                reason = Match.UNKNOWN
+    return reason
+
+
+def _fingerprint_of(client: Client) -> str | None:
+    return None if client.cluster_id is None else fingerprint(to_bytes("cluster_id", client.cluster_id))
 
 
 class _AnonymousAccess(Access):
@@ -64,9 +113,14 @@ class _AnonymousAccess(Access):
         return None
 
 
-class _AnonymousClient(Client):
+class _Probe(Client):
     """A client that ignores the API key in the environment, because its addresses may belong to anyone."""
 
+    def __init__(self, addresses: Sequence[Address], tls: Tls | None) -> None:
+        self._tls = tls
+        super().__init__([show(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
+
     def _begin(self) -> None:
-        self._access = _AnonymousAccess([show(address) for address in self._access.addresses])
+        self._access = _AnonymousAccess([show(address) for address in self._access.addresses], tls=False)
+        self._access.tls = self._tls
         super()._begin()

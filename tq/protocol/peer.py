@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import hashlib
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -17,6 +18,9 @@ NODES: Final = "nodes"  # a feature of clients: they take the message of that na
 ALONE: Final = "alone"  # one of brokers: this node is the only one that votes
 REMOVED: Final = "removed"  # a broker feature: this node was removed from its cluster and rejects every request
 RESTORED: Final = "restored"  # a broker feature: this node's cluster was created by `tq restore`
+RESTORED_INDEX_MIN: Final = 10**15
+"""A restored log starts at the Unix time in microseconds (``offline/restoring.py``). No other log gets this far."""
+FINGERPRINT: Final = "cluster_fingerprint"  # in the detail of the error for a HELLO without a required API key
 QUIET_MS: Final = 5_000  # silence after which a broker that owes an answer is asked (PING)
 QUIET_IDLE_MS: Final = 60_000  # the same of one that owes nothing: its end of the connection must not be closed
 PAUSE_MS: Final = 10_000  # behind such a pause, the connection may be forgotten on the way: by a NAT, a balancer
@@ -36,6 +40,11 @@ class Lost(Exception):
 def hello(name: str, auth: list[str] | None = None, features: Sequence[str] = ()) -> m.Hello:
     """The first thing to say on a connection. auth: who one is."""
     return m.Hello(HELLO_RID, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, name, list(features), auth)
+
+
+def fingerprint(cluster_id: bytes) -> str:
+    """Return a value by which a client that knows ``cluster_id`` recognizes the cluster. It does not reveal the ID."""
+    return hashlib.sha256(cluster_id).hexdigest()[:32]
 
 
 def greeted(message: m.Message) -> m.HelloReply:

@@ -33,6 +33,7 @@ from tq.config import Config
 from tq.errors import BrokerUnavailable, InvalidRequest, TqError, Unauthenticated, Unsupported
 from tq.machine.access.keyring import Key, Keyring
 from tq.protocol import messages as m
+from tq.protocol.peer import FINGERPRINT, fingerprint
 
 ASKS_FOR_KEY: Final = "this cluster requires an API key: set api_key=, TQ_API_KEY or TQ_API_KEY_FILE in the client"
 LOGIN_ENDED: Final = "this login has ended: sign in again"
@@ -81,6 +82,7 @@ class Authentication:
         self._catching_up = CatchingUp(replica.applier, replica.waits, ask)
         self._clock = clock
         self._log = context.log
+        self._fingerprint = fingerprint(context.cluster_id)
         self._signer = Signer(context.cluster_id, secrets, clock, random)
         self._shown: dict[Asker, ApiKey] = {}  # by who came in by the file
         self._logins: dict[Asker, Login] = {}  # by who has shown one
@@ -100,7 +102,7 @@ class Authentication:
         try:
             key = shown_key(auth)
             if key is None and self.is_required and not is_spared(self._config, asker):
-                raise Unauthenticated(ASKS_FOR_KEY)
+                raise Unauthenticated(ASKS_FOR_KEY, detail={FINGERPRINT: self._fingerprint})
         except Unauthenticated as error:
             self.note_refusal(asker, error)
             raise

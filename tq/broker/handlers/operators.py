@@ -25,11 +25,9 @@ from tq.broker.statistics.status import Status
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.machine.attempts.session import held_by
 from tq.protocol import messages as m
-from tq.protocol.peer import NODES, REMOVED, RESTORED
+from tq.protocol.peer import NODES, REMOVED, RESTORED, RESTORED_INDEX_MIN
 from tq.words import FEATURES
 
-RESTORED_INDEX_MIN: Final = 10**15
-"""A restored log starts at the Unix time in microseconds (``offline/restoring.py``). No other log gets this far."""
 WORKERS_PIECE: Final = 50
 PIECE_BYTES: Final = 64 * limits.KIB
 WORKERS_BYTES: Final = limits.FRAME_BYTES_MAX // 2

@@ -5,17 +5,29 @@ never have reached a broker, and a restore from a backup changes the ID.
 
 The addresses follow the task type in the ``type`` column, which older relays only display. The table therefore needs no
 migration, and those relays still deliver the rows. Any relay delivers a row that has no addresses.
+
+If no broker responds at a row's addresses, they may be an alias of the relay's cluster or another cluster that is down.
+Holding the row back can be undone and delivering it cannot, so the row stays. The exception is a cluster that was
+restored at about that time or later, because its former addresses are expected to be dead.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from typing import Final
 
+import attrs
+
 from tq.client.blocking import Client
-from tq.client.same_cluster import is_same_cluster
+from tq.client.same_cluster import Match, compare, restored_at_ms
+from tq.contrib.outbox.rows import printable
 from tq.world import RealClock
 
+log = logging.getLogger("tq.outbox")
+
+RECONFIGURE_MS: Final = 24 * 3_600_000
+"""How long after a restore applications may still write rows with the former addresses."""
 RECHECK_MS: Final = 10_000
 """How long a relay treats a destination as foreign before it checks again."""
 _SEPARATOR: Final = "\t"  # A task type cannot contain control characters.
@@ -40,13 +52,19 @@ def split_type(column: str) -> tuple[str, str]:
     return task_type, destination
 
 
-def foreign_row_message(destination: str) -> str:
-    """Explain why a relay does not deliver the rows for ``destination``."""
-    return (
-        f"rows submitted for the brokers {destination} stay in the outbox, because this relay cannot confirm that those "
-        "addresses belong to its cluster. Run a relay for that cluster. If it is the same cluster under another or a "
-        "former address, add one of those addresses to this relay's brokers."
-    )
+@attrs.define
+class _Check:
+    """The result of checking a destination.
+
+    Attributes:
+        at_ms: the monotonic time of the check.
+        restored_ms: when the relay's cluster was restored, if the destination may be its former address.
+    """
+
+    match: Match
+    at_ms: int
+    restored_ms: int | None
+    is_logged: bool = False
 
 
 class Destinations:
@@ -54,20 +72,54 @@ class Destinations:
 
     def __init__(self) -> None:
         self._clock = RealClock()
-        self._checked: dict[str, tuple[bool, int]] = {}  # The result, and the monotonic time of the check.
+        self._checks: dict[str, _Check] = {}
 
-    def accepts(self, client: Client, destination: str) -> bool:
-        """Return whether ``client`` may deliver a row for ``destination``.
+    def objection(self, client: Client, destination: str, created_ms: int) -> str | None:
+        """Return why ``client`` must not deliver a row for ``destination``, or None if it may.
 
         Raises:
             TqError: the client's own cluster did not respond.
         """
         if not destination:
-            return True
-        is_own, checked_ms = self._checked.get(destination, (False, None))
-        if checked_ms is None or (not is_own and self._clock.monotonic_ms() - checked_ms >= RECHECK_MS):
-            is_own = is_same_cluster(client, destination.split(","), _CHECK_S)
-            if len(self._checked) >= _CACHED_MAX:
-                self._checked.clear()
-            self._checked[destination] = is_own, self._clock.monotonic_ms()
-        return is_own
+            return None
+        check = self._check(client, destination)
+        if check.match is Match.SAME:
+            return None
+        if check.match is Match.ALIKE:
+            doubt = "brokers older than 0.4.0 do not identify their cluster without an API key"
+        elif check.restored_ms is not None and created_ms < check.restored_ms + RECONFIGURE_MS:
+            doubt = "no broker responds there, and this cluster was restored from a backup"
+        else:
+            return _explain(check.match, printable(destination))
+        if not check.is_logged:
+            log.warning(
+                "rows submitted for the brokers %s are assumed to be for this relay's cluster: %s",
+                printable(destination), doubt,
+            )  # fmt: skip
+            check.is_logged = True
+        return None
+
+    def _check(self, client: Client, destination: str) -> _Check:
+        last = self._checks.get(destination)
+        if last is not None and (last.match is Match.SAME or self._clock.monotonic_ms() - last.at_ms < RECHECK_MS):
+            return last
+        match = compare(client, destination.split(","), _CHECK_S)
+        if last is not None and last.match is Match.OTHER and match is not Match.SAME:
+            match = Match.OTHER  # An outage does not turn another cluster into a former address of this one.
+        restored_ms = restored_at_ms(client, _CHECK_S) if match is Match.UNREACHABLE else None
+        if len(self._checks) >= _CACHED_MAX:
+            self._checks.clear()
+        is_logged = last is not None and last.is_logged and last.match is match
+        check = self._checks[destination] = _Check(match, self._clock.monotonic_ms(), restored_ms, is_logged)
+        return check
+
+
+def _explain(match: Match, destination: str) -> str:
+    held = f"rows submitted for the brokers {destination} stay in the outbox"
+    if match is Match.OTHER:
+        return f"{held}, because those addresses belong to another cluster. Run a relay for that cluster"
+    reason = "no broker responds there" if match is Match.UNREACHABLE else "the server there cannot be identified"
+    return (
+        f"{held}, because {reason}, so they may be for another cluster. If they are for this relay's cluster, add one "
+        "of those addresses to the relay's brokers. Otherwise, run a relay for the other cluster"
+    )

@@ -35,7 +35,8 @@ from tq.client.submits import to_blame
 from tq.contrib.outbox.addresses import quoted
 from tq.contrib.outbox.conflicts import is_obsolete
 from tq.contrib.outbox.database import Database, is_missing_table, using, waiting
-from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, foreign_row_message, split_type
+from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
+from tq.contrib.outbox.lease import LEASE_MS, TURN_MS, Lease
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
 from tq.contrib.outbox.rows import COLUMNS, Row, printable
 from tq.contrib.outbox.tables import open_database
@@ -60,13 +61,12 @@ log = logging.getLogger("tq.outbox")
 
 BATCH_BYTES: Final = 4 * MIB
 """The most row data that is in memory at a time, unless a single row is larger."""
-LEASE_MS: Final = 10_000
-IDLE_MS: Final = 1_000
-"""How long a relay keeps the lease after its last row, so that the other relays do not compete for the next one."""
 SEND_S: Final = 5.0
 """The timeout of one broker request. It is shorter than the lease."""
 POSTGRESQL_POLL_S: Final = 0.25
 """The longest polling interval on PostgreSQL, where programs rely on prompt delivery whatever ``every`` is."""
+HANDOVER_POLL_S: Final = 0.1
+"""The longest polling interval while a relay waits for the lease that it has requested."""
 RETRY_S: Final = 1.0
 BACKOFF_S_MAX: Final = 5.0
 STOP_S: Final = 8.0
@@ -115,7 +115,8 @@ class Relay:
         self._woken = threading.Event()
         self._ended = threading.Event()
         self._thread: threading.Thread | None = None
-        self._is_holder = False  # whether the last transaction obtained the lease
+        self._lease = Lease(self._database, self._name)
+        self._is_skipped = False  # whether the holder of the lease leaves rows that this relay might send
         self._done: list[Row] = []  # rows to delete
         self._refused: dict[int, str] = {}  # errors to store, by row number
         self._unsent: list[Row] = []  # rows whose mark must be removed
@@ -206,7 +207,7 @@ class Relay:
                 while (count := self._batch()) is not None:
                     handled += count
             except self._database.errors:
-                self._is_holder = False
+                self._lease.forget()
                 raise
             finally:
                 self._leave()
@@ -215,15 +216,15 @@ class Relay:
     def _leave(self) -> None:
         """Record the last batch and release the lease, so that the next relay need not wait for it to expire."""
         try:
-            if self._is_holder:
+            if self._lease.is_held or self._lease.is_requested:
                 with self._database.transaction():
                     self._settle()
-                    self._hold_until(0)
+                    self._lease.release()
                 self._forget()
         except self._database.errors as error:
             log.warning("%s. The last batch will be sent again", self._database.describe(error))
         finally:
-            self._is_holder = False
+            self._lease.forget()
             self._database.close()
 
     # ---- handling failures ---------------------------------------------------------------------------
@@ -236,6 +237,7 @@ class Relay:
                 _memory_window_ms(self._client, SEND_S)  # No row may be marked until a broker responds.
             self._check_schema()
             count = self._batch()
+            is_waiting = count is None and self._request_turn()
         except TqError as error:
             self._broker_failures += 1
             if self._is_due(error.code):
@@ -259,10 +261,12 @@ class Relay:
         if was_failing:
             log.info("the relay has recovered")
             self._logged_ms.clear()
-        return self._every if count is None else 0
+        if count is not None:
+            return 0
+        return min(self._every, HANDOVER_POLL_S) if is_waiting else self._every
 
     def _disconnect(self) -> None:
-        self._is_holder = False  # A shutdown must not wait for the failed database only to release the lease.
+        self._lease.forget()  # A shutdown must not wait for the failed database only to release the lease.
         self._refused = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
 
@@ -305,9 +309,9 @@ class Relay:
         with self._database.transaction():
             self._settle()
             now_ms = self._clock.wall_ms()
-            found = self._mark_next(now_ms) if self._has_lease() else []
-            if self._is_holder and not found:
-                self._hold_until(now_ms + IDLE_MS)
+            found = self._mark_next(now_ms) if self._lease.acquire() else []
+            if self._lease.is_held and not found:
+                self._lease.shorten()
         self._forget()
         if not found:
             return None
@@ -332,12 +336,24 @@ class Relay:
         now_ms = self._clock.wall_ms()
         self._full = {queue: until_ms for queue, until_ms in self._full.items() if until_ms > now_ms}
         self._foreign = {kind: until_ms for kind, until_ms in self._foreign.items() if until_ms > now_ms}
-        other_relay = "SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder <> ? AND until_ms BETWEEN ? AND ?"
-        query = (
-            f"SELECT seq FROM tq_outbox WHERE NOT EXISTS ({other_relay}) AND {self._sendable()} ORDER BY seq LIMIT 1"
-        )
+        query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._sendable()} ORDER BY seq LIMIT 1"
         with self._database.reading():
-            return bool(self._database.run(query, self._name, now_ms, now_ms + 2 * LEASE_MS, *self._skipped()))
+            oldest = self._database.run(query, *self._skipped())
+            has_work = bool(oldest) and self._lease.is_available()
+        # The holder marks the oldest rows first, so it is skipping a row that it has not marked recently.
+        self._is_skipped = not has_work and any(isinstance(ms, int) and now_ms - ms >= TURN_MS for (ms,) in oldest)
+        return has_work
+
+    def _request_turn(self) -> bool:
+        """Request the lease if its holder skips rows that this relay might send. Return whether that is the case."""
+        if not self._is_skipped:
+            return False
+        with self._database.reading():
+            has_request = self._lease.has_request()
+        if not has_request:
+            with self._database.transaction():
+                self._lease.request()
+        return True
 
     def _sendable(self) -> str:
         """Return the condition for rows that can be sent now. Its parameters are ``_skipped()``."""
@@ -349,29 +365,13 @@ class Relay:
     def _skipped(self) -> list[str]:
         return [*self._full, *self._foreign]
 
-    def _has_lease(self) -> bool:
-        run, now_ms = self._database.run, self._clock.wall_ms()
-        run(
-            "UPDATE tq_outbox_relay SET holder = ?, until_ms = ? "
-            "WHERE id = 1 AND (holder = ? OR until_ms < ? OR until_ms > ?)",
-            self._name, now_ms + LEASE_MS, self._name, now_ms, now_ms + 2 * LEASE_MS,
-        )  # fmt: skip
-        holders = run("SELECT holder FROM tq_outbox_relay WHERE id = 1")
-        if not holders:
-            run("INSERT INTO tq_outbox_relay (id, holder, until_ms) VALUES (1, ?, ?)", self._name, now_ms + LEASE_MS)
-        self._is_holder = not holders or holders[0][0] == self._name
-        return self._is_holder
-
-    def _hold_until(self, until_ms: int) -> None:
-        self._database.run("UPDATE tq_outbox_relay SET until_ms = ? WHERE holder = ?", until_ms, self._name)
-
     def _settle(self) -> None:
         """Record the outcome of the last batch."""
         run = self._database.run
         if self._done:
             run(f"DELETE FROM tq_outbox WHERE {_matching(self._done)}")
         # If another relay has taken the lease in the meantime, it may have sent these rows.
-        if self._unsent and run("SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder = ?", self._name):
+        if self._unsent and self._lease.is_uninterrupted():
             run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_matching(self._unsent)}")
         for seq, error in self._refused.items():
             run("UPDATE tq_outbox SET error = ? WHERE seq = ?", error, seq)
@@ -486,12 +486,13 @@ class Relay:
         own = []
         for row in rows:
             destination = split_type(row.type)[1]
-            if self._destinations.accepts(self._client, destination):
+            objection = self._destinations.objection(self._client, destination, row.created_ms)
+            if objection is None:
                 own.append(row)
                 continue
             self._foreign[row.type] = self._clock.wall_ms() + RECHECK_MS
             if self._is_due(f"destination {destination}"):
-                log.warning("%s", foreign_row_message(printable(destination)))
+                log.warning("%s", objection)
         return own
 
     def _without_forgotten(self, rows: list[Row]) -> list[Row]:
