@@ -1,7 +1,8 @@
-"""The verbs of a client: what each asks for, and makes of the answer. Names, defaults and words are here, once.
+"""Client methods for inspecting and changing tasks, workers and the cluster.
 
-``blocking.py`` and ``asynchronous.py`` give each of them to users under its name, with these arguments; ``steps.py``
-says what a verb is. A class with a verb ``list`` needs another name for the type: ``ListOf``.
+Each method is a generator (a "verb", see ``steps.py``) that builds requests and interprets the responses.
+``blocking.py`` and ``asynchronous.py`` expose it with the same name, arguments and docstring. ``ListOf`` is an alias
+for the built-in ``list``, which the ``list`` method shadows inside the class.
 """
 
 from __future__ import annotations
@@ -76,15 +77,18 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         linearizable: bool = False,
         timeout: float | None = None,
     ) -> Verb[TaskInfo]:
-        """The task as it is now.
+        """Return the current state of a task without waiting for it to finish. ``status`` is an alias.
 
         Args:
-            parts: sum of 1 payload, 2 result, 4 history.
-            min_index: see at least this index (what this client saw before it sees in any case).
-            linearizable: the node makes sure that it leads before it answers.
+            id: The task ID.
+            parts: The optional data to include, as the sum of 1 (payload), 2 (result) and 4 (history). Defaults to all
+                three.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
-            NotFound: unknown; ``detail["purged"]`` where it once was.
+            NotFound: The task does not exist. ``detail["purged"]`` is true if it was recently purged.
         """
         raw = to_bytes("id", id)
         parts = whole("parts", parts, 0, PARTS_ALL)
@@ -96,7 +100,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         return (yield from self._with_result_of_celery(info, timeout)) if info.celery and parts & RESULT else info
 
     def _with_result_of_celery(self, info: TaskInfo, timeout: float | None) -> Verb[TaskInfo]:
-        """In place of that in tq, which is always empty."""
+        """Substitute Celery's stored result for the tq result, which is always empty for a Celery task."""
         assert info.celery is not None
         try:
             _index, (note,) = yield from self.notes([celery_tasks.RESULT_KEY + info.celery.id], timeout=timeout)
@@ -106,7 +110,15 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         return attrs.evolve(info, celery=celery, result=result, result_content_type=None if result is None else JSON)
 
     def states(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Verb[ListOf[str | None]]:
-        """The state of each task or group, in order; None: there is no such one. A request for each thousand."""
+        """Return the states of several tasks or groups, using one request per 1,000 IDs.
+
+        Args:
+            ids: The task or group IDs.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One state per ID, in order. The entry is None if the ID does not exist.
+        """
         found: ListOf[str | None] = []
         for part in _parts(_raw_ids(ids)):
             make = bind(part, lambda rid, part: m.GetStates(rid, part, self.seen()))
@@ -121,11 +133,28 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         return found
 
     def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> Verb[TaskInfo]:
-        """The task when it has ended, however it ended. timeout None: wait without end.
+        """Wait for a task to reach a final state, and return it.
+
+        A failed task does not raise an exception, so check the returned ``state``. If ``Debounce`` replaced the task,
+        this waits for the replacement.
+
+        Args:
+            id: The task or group ID.
+            timeout: The maximum number of seconds to wait. By default, there is no limit.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+
+        Returns:
+            The finished task with its result and history, but without its payload.
 
         Raises:
-            WaitTimeout: it has not ended in time; it goes on.
-            NotFound: unknown, or purged meanwhile.
+            WaitTimeout: The task did not finish in time. It is not cancelled.
+            NotFound: The task does not exist, or was purged during the wait.
+
+        Example:
+            ```python
+            info = client.wait(task.id, timeout=60)
+            print(info.result if info.state == "completed" else info.error)
+            ```
         """
         raw = to_bytes("id", id)
         end_ms = None if timeout is None else self.deadline_ms(timeout)
@@ -164,15 +193,24 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
     def cancel(
         self, id: TaskId, *, grace: float | None = None, wait: float | None = None, timeout: float | None = None
     ) -> Verb[str]:
-        """Cancel a task; of an ended one nothing changes. Returns its state: an end, or ``cancelling``.
+        """Cancel a task or group.
+
+        A queued task is cancelled immediately. A running task is asked to stop, and can still complete during the grace
+        period. A finished task is not changed.
 
         Args:
-            grace: seconds a running handler has to stop before its fence is revoked (10).
-            wait: wait so many seconds for the end and return it.
+            id: The task or group ID.
+            grace: Seconds that a running handler has to stop before its fencing token is revoked. Defaults to 10.
+            wait: Seconds to wait for the task to reach a final state. By default, the call does not wait.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The task's final state, or ``"cancelling"`` if it is still running.
 
         Raises:
-            NotFound: the brokers do not know the task, so nothing was cancelled. A task in an outbox will still run.
-            WaitTimeout: ``wait`` is over.
+            NotFound: The brokers have no such task, so nothing was cancelled. A task that is still in an outbox will
+                run.
+            WaitTimeout: The task did not finish within ``wait`` seconds.
         """
         changes = yield from self.cancel_many([id], grace=grace, timeout=timeout)
         error = changes[0].error
@@ -190,7 +228,16 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
     def cancel_many(
         self, ids: Sequence[TaskId], *, grace: float | None = None, timeout: float | None = None
     ) -> Verb[ListOf[Changed]]:
-        """Cancel many: state or error of each, in order."""
+        """Cancel several tasks or groups. See ``cancel``.
+
+        Args:
+            ids: The task or group IDs.
+            grace: Seconds that running handlers have to stop before their fencing tokens are revoked. Defaults to 10.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
+        """
         grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
         found: ListOf[Changed] = []
         for part in _parts(_raw_ids(ids)):
@@ -204,19 +251,37 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         return found
 
     def retry(self, id: TaskId, *, delay: float = 0, alone: bool = False, timeout: float | None = None) -> Verb[str]:
-        """Run a dead, cancelled, expired or skipped task again, attempts from 0. Returns its new state.
+        """Requeue a dead, cancelled, expired or skipped task, and reset its attempt count.
 
-        What was skipped because of it comes back with it, unless ``alone``.
+        Args:
+            id: The task or group ID.
+            delay: Seconds to wait before the task can start. Defaults to 0.
+            alone: Retry only this task. By default, dependent tasks that were skipped because of it are retried too.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The task's new state.
 
         Raises:
-            NotFound: unknown. InvalidState: it is live, or completed.
+            NotFound: The task does not exist.
+            InvalidState: The task cannot be retried, for example because it is unfinished or completed.
         """
         return _one((yield from self.retry_many([id], delay=delay, alone=alone, timeout=timeout)))
 
     def retry_many(
         self, ids: Sequence[TaskId], *, delay: float = 0, alone: bool = False, timeout: float | None = None
     ) -> Verb[ListOf[Changed]]:
-        """Retry many: state or error of each, in order."""
+        """Requeue several dead, cancelled, expired or skipped tasks. See ``retry``.
+
+        Args:
+            ids: The task or group IDs.
+            delay: Seconds to wait before the tasks can start. Defaults to 0.
+            alone: Retry only these tasks, and not the dependent tasks that were skipped because of them.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
+        """
         delay_ms = duration_ms("delay", delay)
         return (
             yield from self._change(
@@ -227,15 +292,31 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         )
 
     def purge(self, id: TaskId, *, timeout: float | None = None) -> Verb[str]:
-        """Forget an ended task, all but its id. Returns the state it ended in.
+        """Permanently delete a finished task. Its ID stays reserved for the deduplication window (one day by default).
+
+        Args:
+            id: The task or group ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The final state that the task had.
 
         Raises:
-            NotFound: unknown. InvalidState: it is live; cancel it first.
+            NotFound: The task does not exist.
+            InvalidState: The task is unfinished (cancel it first), or another task still needs its result.
         """
         return _one((yield from self.purge_many([id], timeout=timeout)))
 
     def purge_many(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Verb[ListOf[Changed]]:
-        """Forget many: their last state or error of each, in order."""
+        """Permanently delete several finished tasks. See ``purge``.
+
+        Args:
+            ids: The task or group IDs.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Changed`` record per ID, in order, with the last state or an error, which is not raised.
+        """
         return (yield from self._change(ids, lambda rid, op, part: m.PurgeTasks(rid, op, part), timeout))
 
     def _change(
@@ -254,19 +335,46 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
     def streamed(
         self, id: TaskId, after: StreamPage | None = None, *, timeout: float | None = None
     ) -> Verb[StreamPage]:
-        """The parts that a task hands out by ``current().stream``. The first call begins to listen, and returns at
-        once; the others wait some seconds for a part. Nothing is stored: parts may be lost.
+        """Return the next partial results that a task sends with ``current().stream``.
+
+        The first call subscribes and returns immediately. Later calls wait a few seconds for new parts. Parts are not
+        stored, so you miss those sent before you subscribed, and others can be lost.
 
         Args:
-            after: what the call before has returned, until its ``end`` says that the task has ended.
+            id: The task ID.
+            after: The page returned by the previous call. Omit it on the first call.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A page of parts, which can be empty. Its ``end`` is the task's final state once the task has finished.
 
         Raises:
-            NotFound: unknown, or purged meanwhile.
+            NotFound: The task does not exist, or was purged while you were subscribed.
+
+        Example:
+            ```python
+            page = client.streamed(task.id)
+            while page.end is None:
+                page = client.streamed(task.id, page)
+                for part in page.parts:
+                    print(part.data)
+            ```
         """
         return streams.next_page(self, id, after, timeout)
 
     def explain(self, id: TaskId, *, timeout: float | None = None) -> Verb[Explanation]:
-        """Why the task is where it is. Raises NotFound."""
+        """Explain why a task is in its current state, for example why it has not started.
+
+        Args:
+            id: The task or group ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A human-readable explanation and the facts that support it.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
         raw = to_bytes("id", id)
         reply = yield from self.ask(lambda rid: m.ExplainTask(rid, raw, self.seen()), m.ExplainReply, timeout)
         return records.explanation(reply.why, reply.facts)
@@ -285,13 +393,33 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         timeout: float | None = None,
         **filter: Unpack[Filters],
     ) -> Verb[Page]:
-        """One page of the tasks that meet a filter (see ``Filters``), without payloads; give ``cursor`` back for the
-        next. arguments: with the first arguments of each, unless the broker is too old for that.
+        """Return one page of the tasks that match a filter, without their payloads. ``list_all`` iterates over all
+        pages.
 
-        The order is by id, that is by the time of submission; by the time of the end if only ended tasks are asked for.
-        The newest come first unless ``oldest_first``. A page that has fewer than ``limit`` tasks and a cursor took as
-        long as it may (``timeout``). A task that meets the filter all the while and keeps its place in the order is
-        seen once on the way through all pages; what changes meanwhile may be seen or not.
+        Tasks are ordered by ID, which is submission order for generated IDs. If the filter selects only finished tasks,
+        they are ordered by finish time. A task that matches throughout and keeps its position appears exactly once
+        across the pages. Tasks that change during the listing may or may not appear.
+
+        Args:
+            limit: The maximum page size, from 1 to 1,000. Defaults to 100.
+            cursor: The ``cursor`` of the previous page. Omit it for the first page.
+            oldest_first: List the oldest tasks first. By default, the newest come first.
+            arguments: Fill in ``TaskInfo.arguments`` with the start of each task's arguments, if the broker supports
+                it.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
+            timeout: Seconds to spend on this page. Defaults to the client's ``timeout``. When the time is nearly up,
+                the call returns a short page with a cursor.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            A page of tasks. Its ``cursor`` is None on the last page.
+
+        Example:
+            ```python
+            for info in client.list(queue="mail", state="dead", limit=20).tasks:
+                print(info.id, info.error)
+            ```
         """
         asked = filter_of(self.clock, filter)
         limit = whole("limit", limit, 1, limits.LIST_TASKS_MAX)
@@ -320,21 +448,38 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         yield Listen(subscription, self.deadline_ms(None))
 
     def queues(self, *, min_index: int = 0, timeout: float | None = None) -> Verb[ListOf[QueueInfo]]:
-        """All queues that have tasks or settings: how many tasks stand where, and what was decided."""
+        """Return the task counts and settings of every queue that has tasks or settings.
+
+        Args:
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         reply = yield from self.ask(lambda rid: m.Queues(rid, self.seen(min_index)), m.QueuesReply, timeout)
         return [records.queue_info(row) for row in reply.queues]
 
     def workers(self, *, timeout: float | None = None) -> Verb[ListOf[WorkerInfo]]:
-        """The worker sessions that are open."""
+        """Return the open worker sessions.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         reply = yield from self.ask(m.Workers, m.WorkersReply, timeout)
         return [records.worker_info(row) for row in reply.workers]
 
     def drain_worker(self, worker: str, *, timeout: float | None = None) -> Verb[ListOf[str]]:
-        """Ask a worker, by its name or session, to finish what it runs and end. It is told with its next
-        heartbeat, within seconds. Returns its sessions.
+        """Ask a worker to shut down gracefully: stop claiming tasks, finish the running ones and exit.
+
+        The worker receives the request with its next heartbeat. This call does not wait for it to exit.
+
+        Args:
+            worker: The worker's name or session ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The IDs of the sessions that were asked to drain.
 
         Raises:
-            NotFound: no such worker is connected.
+            NotFound: No such worker is connected.
         """
         name = text("worker", worker)
         reply = yield from self.ask(lambda rid: m.DrainWorker(rid, name), m.DrainWorkerReply, timeout)
@@ -343,12 +488,22 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         return [to_text(session) for session in reply.sessions]
 
     def stats(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
-        """Counters and gauges of the broker that is asked."""
+        """Return the counters and gauges of the broker node that serves the request.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         return (yield from self.ask(m.Stats, m.StatsReply, timeout)).stats
 
     def failures(self, *, timeout: float | None = None) -> Verb[ListOf[FailureGroup]]:
-        """What failed alike, the most dead tasks first. Retry or purge a group with ``retry_where(queue=…, type=…,
-        error=…, place=…)``."""
+        """Return failures grouped by queue, task type, error class and location, with the most dead tasks first.
+
+        To retry or purge one group, pass its ``queue``, ``type``, ``error`` and ``place`` to ``retry_where`` or
+        ``purge_where``.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         try:
             reply = yield from self.ask(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
         except Unsupported:  # brokers before 0.4.0 do not count compensated tasks
@@ -356,24 +511,42 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         return [records.failure_group(row) for row in reply.failures]
 
     def history(self, *, day: bool = False, queue: str | None = None, timeout: float | None = None) -> Verb[History]:
-        """How many tasks came, were completed and failed in the last hour, or day: of the cluster, or of one of its
-        busiest queues."""
+        """Return time series of submitted, completed and failed tasks for the last hour or day.
+
+        Args:
+            day: Cover the last day instead of the last hour.
+            queue: Report one queue instead of the whole cluster. Only the busiest queues have their own history.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
         reply = yield from self.ask(lambda rid: m.History(rid, day, queue), m.HistoryReply, timeout)
         return records.history(reply.history)
 
     def cluster_status(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
-        """Who leads, how far each node is, and how many more may be lost, as the broker that is asked sees it.
+        """Return the cluster's leader, replication progress and fault tolerance, as seen by the connected node.
 
-        The keys are those of ``tq cluster-status --output json``: of each node among others its ``standing`` (it votes,
-        joins, is a spare, or leaves) and its ``copy``, while it does not have all yet."""
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A dictionary with the same keys as ``tq cluster-status --output json``. Each node's entry includes its
+                membership status in ``standing`` (voter, joining, standby or leaving), and its progress in ``copy``
+                while it is catching up.
+        """
         return (yield from self.ask(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
 
     def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> Verb[str]:
-        """Let another node lead: this one, or that which has most. Returns the id of who leads then.
+        """Transfer leadership to another node, and wait up to 5 seconds for it to take over.
+
+        Args:
+            to: The ID of the new leader. Defaults to the most up-to-date follower.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The ID of the new leader.
 
         Raises:
-            InvalidRequest: there is no such node, or it cannot lead now; the message says why.
-            BrokerUnavailable: nobody took over; the old one leads on.
+            InvalidRequest: The node does not exist or cannot become the leader now. The message gives the reason.
+            BrokerUnavailable: No other node took over in time.
         """
         if to is not None:
             text("to", to)
@@ -395,39 +568,72 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
     def replace_node(
         self, node: str, incarnation: bytes | None, *, timeout: float | None = None
     ) -> Verb[dict[str, Any]]:
-        """Have the cluster admit another data directory for a node that lost its own; it must not run.
-        None: ask only whether that could be done now. See docs/backup.md. Returns {} then, else
-        cluster, index and members, for the directory.
+        """Admit a new data directory for a node that has lost its data. The node must be stopped.
+
+        This is a low-level step of node recovery. See docs/backup.md.
+
+        Args:
+            node: The node ID.
+            incarnation: The identifier of the new data directory. Pass None to only check whether the replacement is
+                possible now.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The ``cluster``, ``index`` and ``members`` for initializing the directory, or ``{}`` if ``incarnation`` is
+                None.
 
         Raises:
-            InvalidRequest: it cannot be done now; the message says why.
+            InvalidRequest: The node cannot be replaced now. The message gives the reason.
         """
         arguments = {"node": text("node", node), "incarnation": incarnation}
         return (yield from self._change_cluster("replace", arguments, timeout))
 
     def add_node(self, node: str, *, timeout: float | None = None) -> Verb[None]:
-        """Add a new node, whose broker runs and waits for it. It follows then, and gets a vote when it has kept up and
-        the number of votes stays odd.
+        """Add a node to the cluster. Its broker must already be running and waiting to join.
+
+        The node joins as a non-voting follower. It becomes a voter once it has caught up, provided that the number of
+        voters stays odd.
+
+        Args:
+            node: The node ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
-            InvalidRequest: it cannot be done now; the message says why.
-            Backpressure: the change before is not decided yet; try again.
+            InvalidRequest: The node cannot be added now. The message gives the reason.
+            Backpressure: The previous membership change is still in progress. Try again later.
         """
         yield from self._change_cluster("add", {"node": text("node", node)}, timeout)
 
     def remove_node(self, node: str, *, timeout: float | None = None) -> Verb[None]:
-        """Have a node leave the cluster, after its successor votes if there is one. That is begun when this returns,
-        and done when ``plan_nodes`` does not name it any more; then stop its broker. Raises as ``add_node``."""
+        """Start removing a node from the cluster. If the node has a replacement, that one becomes a voter first.
+
+        The removal is complete when ``plan_nodes`` no longer lists the node. Stop the node's broker after that.
+
+        Args:
+            node: The node ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            InvalidRequest: The node cannot be removed now. The message gives the reason.
+            Backpressure: The previous membership change is still in progress. Try again later.
+        """
         yield from self._change_cluster("remove", {"node": text("node", node)}, timeout)
 
     def plan_nodes(
         self, *, add: Sequence[str] = (), remove: Sequence[str] = (), timeout: float | None = None
     ) -> Verb[dict[str, Any]]:
-        """What would come of adding and removing these nodes; nothing is done. Returns the ``members`` and the
-        ``voters`` of now, and in ``steps`` who votes after each step to come.
+        """Preview the effect of adding and removing nodes, without changing the cluster.
+
+        Args:
+            add: The IDs of the nodes to add.
+            remove: The IDs of the nodes to remove.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A dictionary with the current ``members`` and ``voters``, and the voters after each step in ``steps``.
 
         Raises:
-            InvalidRequest: it cannot be done now; the message says why.
+            InvalidRequest: The change is not possible now. The message gives the reason.
         """
         arguments = {"add": texts("add", add), "remove": texts("remove", remove)}
         return (yield from self._change_cluster("plan", arguments, timeout))
@@ -439,10 +645,20 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
     def read_backup(
         self, backup: bytes | None = None, offset: int = 0, *, min_index: int = 0, timeout: float | None = None
     ) -> Verb[BackupPart]:
-        """A part of a backup, for ``tq backup``; None begins one. Ask for the next with its id, of the same broker.
+        """Start a backup or read its next chunk. Most users run ``tq backup``, which calls this method.
+
+        Args:
+            backup: The ``backup`` ID from an earlier chunk, or None to start a new backup. All chunks must be read from
+                the same broker node.
+            offset: The byte offset to read from.
+            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A chunk of the backup. Its ``size`` is None while the broker is still preparing the backup.
 
         Raises:
-            NotFound: that broker has it no more; begin another.
+            NotFound: The node no longer has this backup. Start a new one.
         """
         id, offset, index = (
             (None if backup is None else to_bytes("backup", backup)),
@@ -459,7 +675,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
 
 
 class Pages:
-    """All tasks of a filter, page by page, at most ``limit``."""
+    """The paging state of ``list_all``, which fetches up to ``limit`` matching tasks."""
 
     def __init__(self, verbs: Verbs, limit: int | None, filter: Filters, *, oldest_first: bool = False) -> None:
         self._verbs = verbs
@@ -486,14 +702,14 @@ class Pages:
 
 
 def expect_bulk(reply: Any) -> Any:
-    """A reply to RETRY or PURGE: ``items`` by id, or ``job``."""
+    """Check that ``reply`` is a response to RETRY or PURGE, which has either ``items`` or ``job``."""
     if not hasattr(reply, "job"):
         raise ProtocolError(f"the broker sent an unexpected answer ({type(reply).__name__}) to a retry or purge")
     return reply
 
 
 def _one(changes: list[Changed]) -> str:
-    """The state of the one that was changed, or its error."""
+    """Return the state from a single-item change, or raise its error."""
     change = changes[0]
     if change.error is not None:
         raise change.error

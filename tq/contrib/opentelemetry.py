@@ -1,11 +1,13 @@
-"""Traces from a submit to the attempts that it led to, with OpenTelemetry.
+"""OpenTelemetry tracing that connects each submission to the attempts that it causes.
 
-    app = App(middleware=[TracingClient()], worker_middleware=[TracingWorker()])
+```python
+app = App(middleware=[TracingClient()], worker_middleware=[TracingWorker()])
+```
 
-A submit is a span of kind PRODUCER, which lasts until the broker has answered. Its context travels in the task's
-headers (``traceparent``, or whatever your propagator writes). Each attempt is a span of kind CONSUMER, with a
-**link** to the submit and a trace of its own: a task may start hours later, or ten times, and a trace that waits for
-it would never end. ``child=True`` makes it a child of the submit instead, for tasks that follow at once.
+Each submission is a PRODUCER span that lasts until the broker responds. Its context is stored in the task's headers
+(``traceparent``, or whatever your propagator writes). Each attempt is a CONSUMER span in a separate trace, with a link
+to the submission, because a task can start hours later or run many times. For tasks that start promptly,
+``TracingWorker(child=True)`` makes the attempt a child of the submission instead.
 
 Requires the OpenTelemetry API: ``pip install opentelemetry-api``. Without a configured SDK, no spans are recorded and
 no context is propagated.
@@ -43,7 +45,7 @@ SYSTEM = "tq"
 
 
 def _attributes(type: str, queue: str, operation: str, **more: Any) -> dict[str, Any]:
-    """By OpenTelemetry's conventions for messaging, as far as they fit."""
+    """Return span attributes that follow OpenTelemetry's messaging conventions where they apply."""
     return {
         "messaging.system": SYSTEM, "messaging.operation.name": operation, "messaging.operation.type": operation,
         "messaging.destination.name": queue,
@@ -62,9 +64,15 @@ _SENDING: ContextVar[list[Span] | None] = ContextVar("tq_sending", default=None)
 
 
 class TracingClient(ClientMiddleware):
-    """A span for each submit.
+    """Client middleware that records a span for each submission and stores its trace context in the task's headers.
 
-    tracer_provider: the global one unless given.
+    Args:
+        tracer_provider: The provider that creates the spans. Defaults to the global provider.
+
+    Example:
+        ```python
+        app = App(middleware=[TracingClient()], worker_middleware=[TracingWorker()])
+        ```
     """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
@@ -72,7 +80,7 @@ class TracingClient(ClientMiddleware):
         self._tracer = _tracer(tracer_provider)
 
     def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
-        """A span lasts until the broker has answered. Where no answer comes, it says why."""
+        """End the request's remaining spans, and record the error on them if the request fails."""
         sending: list[Span] = []
         before = _SENDING.get()
         _SENDING.set(sending)
@@ -88,7 +96,7 @@ class TracingClient(ClientMiddleware):
                 span.end()
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
-        """Who has made a context for the task himself keeps it: the span has a link to it."""
+        """Start a span. If the headers already contain a trace context, keep it and link the span to it."""
         given = trace.get_current_span(propagate.extract(spec.headers or {}, Carried())).get_span_context()
         span = self._tracer.start_span(
             f"send {spec.queue}",
@@ -108,7 +116,7 @@ class TracingClient(ClientMiddleware):
         return with_context(spec, context)
 
     def after_submit(self, spec: TaskSpec, submitted: Submitted) -> None:
-        """The span, and that of the caller, learn the id, or the refusal."""
+        """Record the task ID and outcome on the submission's span and on the caller's span."""
         error: TqError | None = submitted.error
         name = "tq.task.refused" if error is not None else "tq.task.submitted"
         attributes = {"tq.task.outcome": submitted.outcome, "messaging.message.id": submitted.id}
