@@ -393,12 +393,12 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         timeout: float | None = None,
         **filter: Unpack[Filters],
     ) -> Verb[Page]:
-        """Return one page of the tasks that match a filter, without their payloads. ``list_all`` iterates over all
-        pages.
+        """Return one page of the tasks that match a filter, without their payloads.
 
-        Tasks are ordered by ID, which is submission order for generated IDs. If the filter selects only finished tasks,
-        they are ordered by finish time. A task that matches throughout and keeps its position appears exactly once
-        across the pages. Tasks that change during the listing may or may not appear.
+        Use ``list_all`` to iterate over all pages. Tasks are ordered by ID, which is submission order for generated
+        IDs. If the filter selects only finished tasks, they are ordered by finish time. A task that matches throughout
+        and keeps its position appears exactly once across the pages. Tasks that change during the listing may or may
+        not appear.
 
         Args:
             limit: The maximum page size, from 1 to 1,000. Defaults to 100.
@@ -529,8 +529,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
 
         Returns:
             A dictionary with the same keys as ``tq cluster-status --output json``. Each node's entry includes its
-                membership status in ``standing`` (voter, joining, standby or leaving), and its progress in ``copy``
-                while it is catching up.
+                membership status in ``standing`` (such as ``votes``, ``joins``, ``spare`` or ``leaves``), and its
+                progress in ``copy`` while it is catching up.
         """
         return (yield from self.ask(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
 
