@@ -292,7 +292,7 @@ CORE = [
     "tq/machine/*", "tq/protocol/*",
     "tq/store/keys.py", "tq/store/tables.py", "tq/store/txn.py", "tq/store/store.py", "tq/store/digest.py", "tq/store/memory.py",
     "tq/raft/node.py", "tq/raft/committed.py", "tq/raft/candidacy.py", "tq/raft/journal.py", "tq/raft/records.py", "tq/raft/recovery.py",
-    "tq/raft/segments.py", "tq/raft/term_store.py", "tq/raft/identity.py", "tq/raft/other_clusters.py", "tq/raft/transport/handshake.py",
+    "tq/raft/segments.py", "tq/raft/term_store.py", "tq/raft/identity.py", "tq/raft/other_clusters.py", "tq/raft/removal.py", "tq/raft/transport/handshake.py",
     "tq/raft/transport/frames.py", "tq/raft/transport/outbox.py", "tq/raft/transport/link.py", "tq/raft/transport/peer_table.py",
     "tq/broker/access/*", "tq/broker/copies/*", "tq/broker/forwarding/*", "tq/broker/handlers/*", "tq/broker/leader/*", "tq/broker/node/*",
     "tq/broker/statistics/*", "tq/broker/streams/*", "tq/broker/asker.py", "tq/broker/connection.py", "tq/broker/context.py", "tq/broker/member.py", "tq/broker/unformed.py",

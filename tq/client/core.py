@@ -483,7 +483,7 @@ class ClientCore:
             self._addresses.learn(event, self.cluster_id)
         else:
             self.saw(getattr(event, "index", 0))
-            self._has_answered = True
+            self._has_answered = self._addresses.pin.is_confirmed = True
             call = self._flying.pop(event.rid, None)
             if call is not None:
                 if kind is m.SubscribeReply:

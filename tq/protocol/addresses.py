@@ -138,7 +138,9 @@ class Addresses:
         """
         if REMOVED in hello.features and self.pin.cluster_id in (None, hello.cluster_id):
             self.prefer(hello.leader, now_ms)
-        if self.pin.could_be_replaced_by(hello, address):
+        if self.pin.yields_immediately_to(hello, address):
+            self.pin.replace(hello.cluster_id, address)
+        elif self.pin.could_be_replaced_by(hello, address):
             search = self._search = self._search or Search(now_ms)
             search.tried.add(address)
             search.candidates.add(address)

@@ -9,6 +9,10 @@ only if all of these conditions hold:
 2. Since the other cluster first answered, every known address was tried, and none led to the pinned cluster.
 3. If the pinned cluster had several nodes, ``REPLACEMENT_WAIT_MS`` has passed since then. A load balancer hides several
    nodes behind one address, so a single attempt proves little.
+
+There is one exception. A node of the old cluster can come back after a restore, and a new program can reach it first.
+If the pinned cluster has neither reported a leader nor served the program, a restored cluster that has a leader
+replaces it immediately.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ class ClusterPin:
         members: the client addresses of the members, as the cluster last reported them.
         entry_points: the addresses at which the cluster has answered, which include aliases and load balancers.
         has_several_voters: a cluster never returns to a single voter, so this stays true.
+        is_confirmed: the cluster has reported a leader, or has served a request of this program.
     """
 
     on_replaced: Callable[[bytes, bytes, Address], None] | None = None
@@ -51,6 +56,7 @@ class ClusterPin:
     members: tuple[Address, ...] = ()
     entry_points: frozenset[Address] = frozenset()
     has_several_voters: bool = False
+    is_confirmed: bool = False
 
     def check(self, hello: HelloReply, address: Address) -> None:
         """Validate the broker at ``address``, and pin its cluster if it is the first. Raises WrongBroker."""
@@ -75,6 +81,7 @@ class ClusterPin:
                 "nodes: stop it. If the copy is to take the place of the cluster, restart this program"
             )
         self.entry_points |= {address}
+        self.is_confirmed |= hello.leader is not None
 
     def set_members(self, members: Iterable[Address]) -> None:
         """Store the current members. The address of a former member no longer belongs to the cluster."""
@@ -87,6 +94,11 @@ class ClusterPin:
         if self.cluster_id is None or hello.cluster_id in (self.cluster_id, NO_CLUSTER) or REMOVED in hello.features:
             return False
         return RESTORED in hello.features or address in self.members or address in self.entry_points
+
+    def yields_immediately_to(self, hello: HelloReply, address: Address) -> bool:
+        """Return whether the exception to conditions 2 and 3 applies to the broker's cluster."""
+        is_working_restore = RESTORED in hello.features and hello.leader is not None
+        return not self.is_confirmed and is_working_restore and self.could_be_replaced_by(hello, address)
 
     def replace(self, cluster_id: bytes, address: Address) -> None:
         """Pin another cluster, and report the change."""

@@ -163,6 +163,7 @@ class Shell:
         if core.session is not self._session:
             self._session = core.session
             if self._session is not None:
+                self._addresses.pin.is_confirmed = True
                 self.on_session()
         if core.notes:
             self._tell_notes()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import attrs
@@ -147,6 +148,25 @@ def test_a_restored_cluster_is_followed_at_any_given_address_despite_a_removed_n
     network = Network("a:1,z:1", cluster(OURS, THREE))
     network.change({"a:1": Node(OURS, features=[REMOVED]), "z:1": Node(OTHER, features=[RESTORED])})
     assert network.reaches() == OTHER
+
+
+@pytest.mark.parametrize(
+    ("leader", "features", "is_followed"), [(None, [RESTORED], True), ("a:1", [RESTORED], False), (None, [], False)]
+)
+def test_a_new_program_leaves_a_leaderless_node_only_for_a_restored_cluster(
+    leader: str | None, features: list[str], is_followed: bool
+) -> None:
+    addresses = Addresses(parse("a:1,b:1,c:1"))
+    addresses.admit(Node(OURS, leader=leader).hello(), addresses.take(), 0)
+    with suppress(WrongBroker):
+        addresses.admit(Node(OTHER, features=features, leader="b:1").hello(), addresses.take(), 0)
+    assert addresses.pin.cluster_id == (OTHER if is_followed else OURS)
+
+
+def test_a_client_that_first_connected_during_an_election_stays_once_it_was_served() -> None:
+    network = Network("a:1,b:1,c:1", {"a:1": Node(OURS, THREE, leader=None)})
+    network.change({"b:1": Node(OTHER, features=[RESTORED], leader="b:1"), "c:1": Node(OURS, THREE)})
+    assert network.reaches() == OURS
 
 
 def test_a_removed_node_sends_the_client_to_a_member() -> None:
