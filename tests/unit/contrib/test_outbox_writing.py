@@ -130,7 +130,7 @@ def test_a_thread_that_inherits_the_block_writes_to_its_scoped_session(broker: M
     assert Relay(f"sqlite:///{path}", app).send() == 2
 
 
-def test_a_misplaced_database_address_is_not_quoted() -> None:
+def test_a_misplaced_database_address_is_not_quoted(broker: MemoryBroker) -> None:
     address = "postgresql://shop:Tr0ub4dor@db/shop"
     with pytest.raises(InvalidRequest) as invalid:
         outbox(address)
