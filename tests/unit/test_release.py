@@ -24,7 +24,7 @@ def test_a_changed_tree_and_a_version_without_a_day_are_refused() -> None:
 def test_changelog_version_and_formats_say_the_same() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
     told = re.findall(r"^## (\d\S*) - ", (ROOT / "docs" / "changelog.md").read_text("utf-8"), re.MULTILINE)
-    rows = re.findall(r"^\| (\d\S*) \|(.*)\|$", (ROOT / "docs" / "releases.md").read_text("utf-8"), re.MULTILINE)
+    rows = re.findall(r"^\| (\d\S*) \|(.*)\|$", (ROOT / "docs" / "changelog.md").read_text("utf-8"), re.MULTILINE)
     assert [release for release, _formats in rows] == told
     release, formats = rows[0]
     assert release == version
