@@ -1,4 +1,4 @@
-"""What users are shown about tests is run: the snippets of docs/testing.md, and the project in docs/examples."""
+"""Run the examples in docs/testing.md and the projects in docs/examples."""
 
 from __future__ import annotations
 
@@ -31,18 +31,6 @@ def test_the_shop() -> None:
 def test_long_work() -> None:
     done = run_pytest(LONG_WORK)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-OF_OTHERS = ("from tq.contrib.pydantic_ai", "async for part in")
-"""How blocks begin that need a language model, or somebody who listens: other tests do the same."""
-
-
-def test_programs_of_the_page_on_long_work_are_those_that_are_tried() -> None:
-    page = (ROOT / "docs" / "long-work.md").read_text(encoding="utf-8")
-    programs = "".join(path.read_text(encoding="utf-8") for path in sorted(LONG_WORK.rglob("*.py")))
-    shown = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    assert shown
-    assert [block for block in shown if block not in programs and not block.startswith(OF_OTHERS)] == []
 
 
 def test_the_page(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-// A worker over HTTP, with nothing but Go's own library: it writes the payloads of "upper" in capitals.
+// This worker uses tq's HTTP API and only the Go standard library. It converts the payload of "upper" tasks to uppercase.
 package main
 
 import (
@@ -46,7 +46,7 @@ func main() {
 	}
 }
 
-// hold tells tq that somebody works on a task, or it would be given to another worker.
+// hold sends heartbeats until done is closed. Without them, the lease expires and another worker receives the task.
 func hold(path string, task task, beat time.Duration, done chan struct{}) {
 	for {
 		select {
@@ -58,8 +58,8 @@ func hold(path string, task task, beat time.Duration, done chan struct{}) {
 	}
 }
 
-// call asks until there is an answer: what a worker says may be said again. It ends the program when tq refuses, as after
-// a long silence; then a new session has to be opened.
+// call retries a request until it succeeds, which is safe because worker requests are idempotent. It exits the program
+// if tq rejects the request, for example because the session has expired. Restart the program to open a new session.
 func call(path string, document object, answer any) {
 	body, _ := json.Marshal(document)
 	for ; ; time.Sleep(time.Second) {

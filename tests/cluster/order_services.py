@@ -1,5 +1,7 @@
-"""The order of docs/long-work.md, for workers whose bank and shop are the test: it sees each call, and may let them
-wait for the answer. The review is asked for after a second."""
+"""The order saga from docs/examples/long_work, with a bank and a shop that the test controls.
+
+The test sees each call and can delay its response. The review is requested after one second.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Functions that remember, on real brokers and workers that are killed: the order of docs/long-work.md is paid once, or
-once and given back, and goes on where it was."""
+"""Durable tasks on real brokers and workers that are killed.
+
+Each order from docs/examples/long_work must resume where it stopped, and be charged once or charged and refunded.
+"""
 
 from __future__ import annotations
 

@@ -1,27 +1,27 @@
-"""What docs/worker.md shows is so: its modules are loaded and their handlers run."""
+"""Load the example modules in docs/workers.md and docs/worker-reference.md, and run their tasks."""
 
 from __future__ import annotations
 
 import re
+import sqlite3
 import sys
 import types
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any
 
 import pytest
-import trio
 
 from tests.unit.worker.jobs import a_context
-from tq.verdicts import Snooze
-from tq.words import COMPLETE, SNOOZE
-from tq.worker.executors.frame import acall, call
+from tq.testing import inline, memory_broker
+from tq.words import COMPLETE
+from tq.worker.executors.frame import call
 from tq.worker.handlers import Loaded, load
-from tq.worker.middleware import check, dressed
+from tq.worker.middleware import check
 from tq.worker.resources import make, plan
 
-PAGE = (Path(__file__).parents[3] / "docs" / "worker.md").read_text(encoding="utf-8")
-MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
+DOCS = Path(__file__).parents[3] / "docs"
+PAGES = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("workers.md", "worker-reference.md"))
+MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGES, re.MULTILINE | re.DOTALL))
 
 
 @pytest.fixture
@@ -46,30 +46,71 @@ def test_each_module_can_be_run_by_a_worker(name: str, folder: Path) -> None:
 
 
 def test_the_modules_are_there() -> None:
-    assert set(MODULES) == {"mail", "shop", "traced"}
+    assert set(MODULES) == {"mail", "reports", "imports", "shop", "traced", "raw"}
 
 
-def test_the_database_is_given_and_closed(folder: Path) -> None:
+def test_basic_tasks_return_their_results(folder: Path) -> None:
+    loaded(folder, "mail")
+    loaded(folder, "reports")
+    mail, reports = sys.modules["mail"], sys.modules["reports"]
+    with inline(mail.app):
+        assert mail.send.submit("ana").result() == "sent to ana"
+    with inline(reports.app):
+        assert reports.sum_squares.submit(4).result() == 14
+        assert reports.pause.submit(60).result() is None
+
+
+def test_raw_handler_returns_bytes(folder: Path) -> None:
+    handler = loaded(folder, "raw").handlers.get("upper")
+    assert handler is not None
+    assert call(handler, b"in", a_context()) == (COMPLETE, [handler.content_type, b"IN"])
+
+
+def test_import_resumes_from_its_checkpoint(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    loaded(folder, "imports")
+    module = sys.modules["imports"]
+    written: list[str] = []
+
+    def write(_label: str, row: str) -> None:
+        written.append(row)
+        if len(written) == 1_001:
+            raise ConnectionError
+
+    monkeypatch.setattr(module, "print", write, raising=False)
+    rows = [str(number) for number in range(1_002)]
+    with inline(module.app):
+        module.import_rows.submit(rows).result()
+    assert written == rows[:1_001] + rows[1_000:]
+
+
+def test_database_is_injected_and_closed(folder: Path) -> None:
     found = loaded(folder, "shop")
+    shop = sys.modules["shop"]
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.execute("create table orders (id)")
+    with inline(shop.app):
+        assert shop.count_orders.submit().result() == 0
     with ExitStack() as stack:
         values = make(["db"], found.resources, stack)
-        values["db"].execute("create table orders (id)")
-        handler = dressed(found.handlers, [], values, child=False).get("count")
-        assert handler is not None
-        assert call(handler, b"", a_context()) == (COMPLETE, [handler.content_type, b"0"])
-    with pytest.raises(Exception, match="closed"):
+    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         values["db"].execute("select 1")
 
 
-async def test_the_layers_tell_and_snooze(
+def test_middleware_times_and_snoozes_tasks(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = loaded(folder, "traced")
-    handler: Any = dressed(found.handlers, found.middleware, {}, child=False).get("report")
-    assert (await acall(handler, b"in", a_context(type="report"), trio.Cancelled))[0] == COMPLETE
-    assert re.fullmatch(r"report [\d.e-]+\n", capsys.readouterr().out)
+    loaded(folder, "traced")
     module = sys.modules["traced"]
-    noon = types.SimpleNamespace(localtime=lambda: types.SimpleNamespace(tm_hour=12), monotonic=lambda: 0.0)
-    monkeypatch.setattr(module, "time", noon)
-    later = a_context(headers={"when": "night"})
-    assert await acall(handler, b"in", later, trio.Cancelled) == (SNOOZE, round(Snooze(600).seconds * 1000))
+    now = types.SimpleNamespace(tm_hour=12)
+    monkeypatch.setattr(module, "time", types.SimpleNamespace(localtime=lambda: now, monotonic=lambda: 0.0))
+    with memory_broker() as broker:
+        broker.run(module.app)
+        assert module.report.submit().result() == "done"
+        assert capsys.readouterr().out == f"{module.report.name} 0.0\n"
+        handle = module.report.options(headers={"when": "night"}).submit()
+        broker.run_until_idle()
+        now.tm_hour = 23
+        broker.advance(590)
+        assert handle.status().state == "scheduled"
+        broker.advance(20)
+        assert handle.status().state == "completed"

@@ -1,1 +1,1 @@
-"""Functions that remember their steps: an order, an agent and an import."""
+"""Examples of durable execution: an order saga, an agent and a nightly import."""

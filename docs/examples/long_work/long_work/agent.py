@@ -1,4 +1,4 @@
-"""An agent: a language model that uses tools, some of them after a person has allowed it."""
+"""A human-in-the-loop agent that waits for approval before it runs a risky tool."""
 
 from __future__ import annotations
 

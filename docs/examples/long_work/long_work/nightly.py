@@ -1,4 +1,4 @@
-"""An import: a table for each day, loaded by many workers and shown when it is whole."""
+"""A nightly import that loads files on many workers and publishes the table when it is complete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An order: it waits for the carrier, and gives the money back if nothing arrives."""
+"""An order saga that waits for delivery and refunds the payment if the order fails."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ class Delivery:
     signature: str
 
 
-delivered = app.promise("delivered", Delivery)  # the carrier posts to /api/v1/promises/delivered/ORDER
+# The carrier completes this promise with POST /api/v1/promises/delivered/ORDER.
+delivered = app.promise("delivered", Delivery)
 
 
 @app.task(retry=Retry(max_attempts=20))
 async def refund(order: str, cents: int) -> None:
-    await BANK.give_back(key=current().step_id)  # that of the step which it undoes
+    # In a compensation, step_id is the ID of the original step, so it identifies the charge.
+    await BANK.give_back(key=current().step_id)
 
 
 @step(undo=refund, key=lambda order, cents: order)
 async def charge(order: str, cents: int) -> str:
+    # A step runs at least once. The idempotency key prevents a second charge.
     return await BANK.charge(cents, key=current().step_id)
 
 
@@ -36,7 +39,7 @@ async def sell(order: str, cents: int) -> str:
     try:
         delivery = await delivered.task(key=order).aresult(timeout=14 * DAY)
     except WaitTimeout:
-        raise Fatal("not delivered") from None  # it ends, and refund runs
+        raise Fatal("not delivered") from None  # Fatal starts the refund without further retries.
     await sleep(3 * DAY)
     await step(SHOP.ask_for_review)(order)
     return delivery.signature

@@ -1,5 +1,4 @@
-"""Bank, shop, warehouse and language model. They play services outside of us: what they have done stays done, whatever
-becomes of the worker that asked."""
+"""In-memory fakes for external services. As with real services, their effects survive a worker crash."""
 
 from __future__ import annotations
 
@@ -8,10 +7,11 @@ from datetime import date
 
 
 class Bank:
-    """
+    """A payment service that ignores repeated charges with the same idempotency key.
+
     Attributes:
-        charged: cents by key. The same key again is the same charge.
-        given_back: the same of what was given back.
+        charged: The amount charged in cents, by idempotency key.
+        given_back: The amount refunded in cents, by idempotency key.
     """
 
     def __init__(self) -> None:
@@ -23,21 +23,22 @@ class Bank:
         return f"receipt for {cents}"
 
     async def give_back(self, key: str) -> None:
-        """Of a charge; there may be none."""
+        """Refund the charge with this key. Do nothing if there is no such charge."""
         if key in self.charged:
             self.given_back[key] = self.charged[key]
 
 
 class Away(Exception):
-    """It does not answer; try again later."""
+    """A temporary error: the service is unavailable."""
 
 
 class Shop:
-    """
+    """A service that ships orders and requests reviews.
+
     Attributes:
-        is_away: it answers nobody.
-        sent: orders, as often as they were sent.
-        asked: those whose buyers were asked for a review.
+        is_away: Set this to simulate an outage.
+        sent: The shipped orders, including duplicates.
+        asked: The orders for which a review was requested.
     """
 
     def __init__(self) -> None:
@@ -55,10 +56,11 @@ class Shop:
 
 
 class Warehouse:
-    """
+    """A data warehouse.
+
     Attributes:
-        tables: rows by file, of each table.
-        shown: the table that people see.
+        tables: For each table, the number of rows loaded from each file.
+        shown: The name of the published table.
     """
 
     def __init__(self) -> None:
@@ -84,7 +86,7 @@ class Warehouse:
 
 @dataclass(frozen=True)
 class Call:
-    """A tool that the model wants to use. risky: a person is asked first."""
+    """A tool call requested by the model. A risky call needs approval."""
 
     name: str
     arguments: str
@@ -98,10 +100,11 @@ class Reply:
 
 
 class Model:
-    """
+    """A language model with scripted replies.
+
     Attributes:
-        calls: tools that were used.
-        thoughts: how often it was asked, which is what it costs.
+        calls: The names of the tools that have run.
+        thoughts: The number of chat requests.
     """
 
     def __init__(self) -> None:

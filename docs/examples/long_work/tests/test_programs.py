@@ -1,4 +1,4 @@
-"""What was done before a failure, a wait or a crash is not done again, and days pass at once."""
+"""Tests for the durable tasks. They use virtual time, so long waits finish immediately."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ ANA = Delivery("ana")
 
 
 @pytest.fixture(autouse=True)
-def a_new_day() -> Iterator[None]:
+def reset_services() -> Iterator[None]:
     yield
     for service in (outside.BANK, outside.SHOP, outside.WAREHOUSE, outside.MODEL):
         fresh: Any = type(service)
         fresh.__init__(service)
 
 
-def test_an_order_is_paid_once_and_waits_for_the_carrier() -> None:
+def test_order_resumes_without_a_second_charge() -> None:
     with memory_broker() as broker:
         broker.run(order.app)
         outside.SHOP.is_away = True
         handle = sell.submit("order-17", 4200)
         broker.run_until_idle()
-        assert handle.status().state == "scheduled"  # it failed, and is tried again
+        assert handle.status().state == "scheduled"  # Shipping failed, and a retry is scheduled.
         outside.SHOP.is_away = False
         broker.advance(DAY)
-        assert handle.status().state == "waiting"  # without a worker
+        assert handle.status().state == "waiting"  # The task is suspended and uses no worker slot.
         delivered.complete("order-17", ANA)
         broker.advance(3 * DAY)
         assert handle.result() == "ana"
@@ -40,7 +40,7 @@ def test_an_order_is_paid_once_and_waits_for_the_carrier() -> None:
     assert outside.SHOP.sent == outside.SHOP.asked == ["order-17"]
 
 
-def test_what_is_not_delivered_is_given_back() -> None:
+def test_undelivered_order_is_refunded() -> None:
     with memory_broker() as broker:
         broker.run(order.app)
         handle = sell.submit("order-18", 500)
@@ -51,7 +51,7 @@ def test_what_is_not_delivered_is_given_back() -> None:
 
 
 @pytest.mark.parametrize(("answer", "used"), [(True, ["book", "search"]), (False, ["search"])])
-def test_an_agent_asks_before_it_does_what_is_risky(answer: bool, used: list[str]) -> None:
+def test_risky_tool_needs_approval(answer: bool, used: list[str]) -> None:
     with memory_broker(answers={agent.allowed: answer}) as broker:
         broker.run(agent.app)
         assert agent.agent.submit("To Lisbon?").result().startswith("search: flights; ")
@@ -59,14 +59,14 @@ def test_an_agent_asks_before_it_does_what_is_risky(answer: bool, used: list[str
     assert outside.MODEL.thoughts == 2
 
 
-def test_an_import_is_shown_when_it_is_whole() -> None:
+def test_complete_import_is_published() -> None:
     with memory_broker() as broker:
         broker.run(nightly.app)
         assert nightly.nightly.submit().result() == 60
     assert outside.WAREHOUSE.shown == "sales_19700101"
 
 
-def test_they_come_to_the_same_end_wherever_a_worker_dies() -> None:
+def test_tasks_survive_a_crash_at_any_step() -> None:
     crash_at_each_step(sell, "order-17", 4200, answers={delivered: ANA})
     crash_at_each_step(agent.agent, "To Lisbon?", answers={agent.allowed: True})
     crash_at_each_step(nightly.nightly)

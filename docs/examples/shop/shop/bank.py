@@ -1,22 +1,22 @@
-"""The bank. It plays a service outside of us: what it has done stays done, whatever
-becomes of the worker that asked."""
+"""A fake payment service. As with a real one, its charges survive a worker crash."""
 
 from __future__ import annotations
 
 
 class BankAway(Exception):
-    """It does not answer; try again later."""
+    """A temporary error: the bank is unavailable."""
 
 
 class CardRefused(Exception):
-    """There is no use in trying again."""
+    """A permanent error: the card was declined."""
 
 
 class Bank:
-    """
+    """A bank that supports idempotency keys.
+
     Attributes:
-        statement: what was charged: (card, cents).
-        is_away: it answers nobody.
+        statement: The charges, as (card, cents) pairs.
+        is_away: Set this to simulate an outage.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Bank:
         self._receipts: dict[str, str] = {}
 
     def charge(self, card: str, cents: int, key: str | None = None) -> str:
-        """Returns the number of the receipt. The same key again is the same charge."""
+        """Charge the card and return a receipt number. A repeated key returns the original receipt."""
         if self.is_away:
             raise BankAway
         if card == "stolen":

@@ -1,4 +1,4 @@
-"""The tasks of the shop. ``tq worker shop.tasks --queues payments,mail`` runs them."""
+"""The shop's tasks. Run them with ``tq worker shop.tasks --queues payments,mail``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq import App, Retry, current
 
 app = App()
 MAIL: list[tuple[str, str]] = []
-"""What was sent: (to, text)."""
+"""The sent messages, as (recipient, text) pairs."""
 
 
 @dataclass
@@ -26,7 +26,7 @@ class Order:
 
 @app.task(queue="payments", retry=Retry(max_attempts=4, backoff_base=10, factor=2), give_up_on=bank.CardRefused)
 def charge(order: Order) -> str:
-    """Charge the order, and have a receipt sent. Safe to run twice: the task's id is the key that the bank knows."""
+    """Charge the order and send a receipt. The task ID is the idempotency key, so a retry does not charge again."""
     receipt = bank.BANK.charge(order.card, order.cents, key=current().id)
     send_receipt.options(unique=f"receipt:{order.id}").submit(order.email, receipt)
     return receipt
@@ -34,13 +34,13 @@ def charge(order: Order) -> str:
 
 @app.task(queue="payments")
 def charge_naively(order: Order) -> str:
-    """The same without a key. It looks fine, until a worker dies at the wrong moment."""
+    """Charge without an idempotency key. If the worker crashes after charging, the card is charged again."""
     return bank.BANK.charge(order.card, order.cents)
 
 
 @app.task(queue="mail", timeout=30)
 async def send_receipt(to: str, receipt: str) -> None:
-    await trio.sleep(0.5)  # the mail server is slow
+    await trio.sleep(0.5)  # Simulate a slow mail server.
     MAIL.append((to, f"Thank you. Your receipt: {receipt}"))
 
 

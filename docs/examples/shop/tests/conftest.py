@@ -10,12 +10,12 @@ from tq import App
 
 @pytest.fixture
 def tq_app() -> App:
-    """The tq_... fixtures are made for this app."""
+    """Return the app that tq's pytest fixtures use."""
     return tasks.app
 
 
 @pytest.fixture(autouse=True)
-def a_new_day(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def reset_services(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(bank, "BANK", bank.Bank())
     yield
     tasks.MAIL.clear()

@@ -1,4 +1,4 @@
-"""What happens when machines fail. A task runs at least once; that is no reason to charge twice."""
+"""Fault injection tests. Tasks run at least once, so a charge needs an idempotency key."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tq.testing import Cluster, cluster
 ORDER = Order(1, "4242", 1999, "a@example.org")
 
 
-def test_a_leader_dies_and_nobody_notices(tq_cluster: Cluster) -> None:
+def test_tasks_survive_leader_failure(tq_cluster: Cluster) -> None:
     handles = [charge.submit(Order(number, "4242", 100, "a@example.org")) for number in range(10)]
     tq_cluster.kill("leader")
     assert sorted(handle.result(timeout=60) for handle in handles) == sorted(f"R{number}" for number in range(1, 11))
@@ -18,7 +18,7 @@ def test_a_leader_dies_and_nobody_notices(tq_cluster: Cluster) -> None:
 
 
 def die_after_charging(task: object) -> str:
-    """A worker charges the card, and is killed before it can say so. Another one gets the task."""
+    """Kill a worker after it charges the card but before it reports the result. Return the retry's receipt."""
     with cluster(lease=5) as nodes:
         nodes.use(app)
         nodes.worker(app, name="first").kill("handled")
@@ -30,18 +30,18 @@ def die_after_charging(task: object) -> str:
         return receipt
 
 
-def test_a_charge_with_a_key_is_one_charge() -> None:
+def test_crash_with_a_key_charges_once() -> None:
     assert die_after_charging(charge) == "R1"
     assert bank.BANK.statement == [("4242", 1999)]
 
 
-def test_a_charge_without_a_key_is_two() -> None:
-    """This is the test that shows the slip in ``charge_naively``."""
+def test_crash_without_a_key_charges_twice() -> None:
+    """Demonstrate the bug in ``charge_naively``."""
     assert die_after_charging(charge_naively) == "R2"
     assert bank.BANK.statement == [("4242", 1999), ("4242", 1999)]
 
 
-def test_a_worker_that_is_cut_off_loses_its_task() -> None:
+def test_partitioned_worker_loses_its_task() -> None:
     with cluster(lease=5) as nodes:
         nodes.use(app)
         cut_off = nodes.worker(app, name="cut-off")

@@ -1,4 +1,4 @@
-"""What the tasks do: ``submit`` runs them at once."""
+"""Unit tests. With ``inline``, ``submit`` returns when the task has finished."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_an_order_is_charged_and_a_receipt_sent(tq_inline: Inline) -> None:
     assert MAIL == [("a@example.org", "Thank you. Your receipt: R1")]
 
 
-def test_a_refused_card_is_not_tried_again(tq_inline: Inline) -> None:
+def test_declined_card_is_not_retried(tq_inline: Inline) -> None:
     handle = charge.submit(Order(2, "stolen", 500, "b@example.org"))
     with pytest.raises(TaskFailed, match="CardRefused"):
         handle.result()
@@ -29,15 +29,15 @@ def test_a_refused_card_is_not_tried_again(tq_inline: Inline) -> None:
     assert MAIL == []
 
 
-def test_a_date_travels_as_a_date(tq_inline: Inline) -> None:
+def test_date_argument_keeps_its_type(tq_inline: Inline) -> None:
     remind.submit("a@example.org", date(2026, 12, 24))
     assert MAIL == [("a@example.org", "Your order comes on 24 December.")]
 
 
-def test_what_cannot_be_carried_fails_here_too(tq_inline: Inline) -> None:
+def test_unserializable_argument_is_rejected(tq_inline: Inline) -> None:
     with pytest.raises(InvalidRequest, match="to"):
         remind.submit(object(), date(2026, 12, 24))  # type: ignore[arg-type]
 
 
-def test_a_plain_call_is_a_plain_call() -> None:
+def test_direct_call_needs_no_broker() -> None:
     assert remind("a@example.org", date(2026, 1, 1)) == "a@example.org"
