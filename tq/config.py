@@ -408,7 +408,7 @@ class LimitsSection:
     disk_free_min_bytes: int = _key(
         limits.DISK_FREE_BYTES_MIN_DEFAULT,
         "Below this much free disk, submissions are refused; everything else continues.",
-        "Checked once a second. The answer is `DISK_FULL`. When only the [reserve](recovery.md#a-disk-is-full) is left, "
+        "Checked once a second. The answer is `DISK_FULL`. When only the [reserve](operations.md#full-disk) is left, "
         "results of more than 1 KiB wait as well.",
         validator=Between(0, 1 << 60),
     )

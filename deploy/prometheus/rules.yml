@@ -1,4 +1,4 @@
-# Each job is one cluster. What to do about an alert stands in docs/recovery.md.
+# Each job is one cluster. See docs/backup.md and docs/operations.md for how to respond to an alert.
 groups:
   - name: tq
     rules:

@@ -37,7 +37,7 @@ def blocks(heading: str) -> list[tuple[str, str]]:
 @contextmanager
 def machines(*names: str) -> Iterator[Machines]:
     """Installed as for one node, and started."""
-    install = json.dumps(["sh", "-exc", blocks("One node")[0][1]])
+    install = json.dumps(["sh", "-exc", blocks("Single node")[0][1]])
     with Podman() as podman:
         image = podman.build("localhost/tq-test-machine", IMAGE.format(base=podman.base(), install=install))
         podman("network", "create", NETWORK)

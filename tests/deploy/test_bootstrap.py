@@ -15,7 +15,7 @@ from tq.config import load
 
 HOSTS = ("broker1", "broker2", "broker3")
 KEYS = yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"]["keys"]
-INSTRUCTIONS = "".join(script for _words, script in blocks("From zero to three machines"))
+INSTRUCTIONS = "".join(script for _words, script in blocks("Three-node cluster"))
 
 
 def bootstrap(folder: Path, host: str) -> str:

@@ -19,7 +19,7 @@ SHORT = "/run/systemd/system/tq-broker.service.d/short.conf"
 @pytest.fixture(scope="module")
 def machine() -> Iterator[Machines]:
     with machines("alone") as machine:
-        machine.follow("One node", first=1)
+        machine.follow("Single node", first=1)
         yield machine
 
 

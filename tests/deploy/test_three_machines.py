@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.skipif(why_not() is not None, reason=str(why_not())), 
 @pytest.fixture(scope="module")
 def three() -> Iterator[Machines]:
     with machines("broker1", "broker2", "broker3") as three:
-        three.follow("From zero to three machines")
+        three.follow("Three-node cluster")
         yield three
 
 

@@ -1,4 +1,4 @@
-"""Machines are added to a cluster and taken from it, as docs/operations.md has it to the letter, under load."""
+"""Add and remove machines under load, using the exact commands in docs/deployment.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tq.errors import TqError
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 
-SECTION = (ROOT / "docs" / "operations.md").read_text().partition("\n## More nodes, fewer nodes\n")[2]
+SECTION = (ROOT / "docs" / "deployment.md").read_text().partition("\n## Adding and removing nodes\n")[2]
 
 
 def lines(heading: str) -> list[str]:

@@ -1,6 +1,6 @@
 """The leader's part of adding and removing nodes.
 
-docs/operations.md describes the operator's part. raft/voting.py and raft/growing.py describe the log entries and why
+docs/deployment.md describes the operator's part. raft/voting.py and raft/growing.py describe the log entries and why
 they are safe. Every request is idempotent.
 """
 

@@ -1,4 +1,4 @@
-"""A member comes back with another data directory: the leader's part. docs/recovery.md has the operator's,
+"""A member comes back with another data directory: the leader's part. docs/backup.md has the operator's,
 raft/voting.py what the log says of it, and why that is safe.
 
 Whoever asks is answered when the entry that admits the directory is committed. All of it may be asked again: for a
