@@ -4,6 +4,7 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 PEERS := $(VENV)/peers
+DOCS := $(VENV)/docs
 INSTALLED := $(VENV)/.installed
 MINUTES ?= 10
 NODES ?= 1
@@ -23,7 +24,7 @@ SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages bench bench-peers torture sim soak mutants powerloss containers celery-guide release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide release clean
 
 help:  ## what can be made
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -70,9 +71,17 @@ format: $(INSTALLED)  ## format the code and mend what the linter can
 
 pages: $(INSTALLED)  ## write anew what is made from the code: references in docs/, tq.proto
 	$(BIN)/python -m tq.cli.reference docs/cli.md docs/configuration.md
-	$(BIN)/python docs/write_api.py
 	$(BIN)/python -m tests.unit.protocol.vectors
 	$(BIN)/python -m tests.unit.web.protoset
+
+docs: $(DOCS)/.installed  ## build the documentation site in build/docs/site; fails on broken links
+	$(DOCS)/bin/python docs/site/build.py
+	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
+
+$(DOCS)/.installed: docs/site/requirements.txt
+	@test -x $(DOCS)/bin/python || $(PYTHON) -m venv $(DOCS)
+	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
 
 bench: $(INSTALLED)  ## measure, and write docs/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md

@@ -96,9 +96,10 @@ def prose(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """Of its headings, as hosts of repositories make them."""
+    """Return the anchors that repository hosts make for the page's headings, and those of its API entries."""
     headings = re.findall(r"^#+ +(.+)$", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
+    entries = set(re.findall(r"^::: (\S+)$", prose(page), re.MULTILINE))
+    return entries | {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
 def broken_links(page: Path) -> list[str]:
@@ -133,10 +134,17 @@ def test_each_page_can_be_reached_from_the_readme() -> None:
         if page in reached or page.suffix != ".md":
             continue
         reached.add(page)
-        targets = re.findall(r"\]\(([^)#\s]+)(?:#[\w-]*)?\)", prose(page))
+        targets = re.findall(r"\]\(([^)#\s]+)(?:#[\w.-]*)?\)", prose(page))
         todo += [(page.parent / target).resolve() for target in targets if not re.match(r"[a-z]+:", target)]
     lonely = sorted(page.relative_to(ROOT).as_posix() for page in set(PAGES) - reached)
     assert not lonely, "give them a row in README.md, under Documentation"
+
+
+def test_each_page_is_in_the_navigation_of_the_site() -> None:
+    config = (ROOT / "docs" / "site" / "mkdocs.yml").read_text(encoding="utf-8")
+    listed = {ROOT / name for name in re.findall(r"(\S+\.md)$", config, re.MULTILINE)}
+    decision_records = set((ROOT / "docs" / "decisions").glob("0*.md"))  # Their index page lists them.
+    assert listed == set(PAGES) - decision_records
 
 
 def test_broken_links_are_seen(tmp_path: Path) -> None:

@@ -1,32 +1,30 @@
-"""docs/api.md is what signatures and docstrings say."""
+"""docs/api.md has an entry for every public name, and every entry has a docstring for the site to display."""
 
 from __future__ import annotations
 
+import inspect
 import re
-import runpy
 from pathlib import Path
+from pkgutil import resolve_name
 
 import tq
 from tq import testing
+from tq.app.options import DECLARED, SUBMITTED, Options, TaskOptions
 
-DOCS = Path(__file__).parents[2] / "docs"
-WRITE = runpy.run_path(str(DOCS / "write_api.py"))
-NAMES = " ".join(WRITE["TOPICS"].values()).split()
-
-
-def test_the_page_is_up_to_date() -> None:
-    page = (DOCS / "api.md").read_text(encoding="utf-8")
-    assert WRITE["renewed"](page) == page, "python docs/write_api.py renews it"
+PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
+ENTRIES = re.findall(r"^::: (\S+)$", PAGE, re.MULTILINE)
 
 
-def test_each_name_that_users_import_has_its_place() -> None:
-    shown = {name for name in NAMES if "." not in name}
-    assert shown == set(tq.__all__), "TOPICS in docs/write_api.py"
-    assert {f"tq.testing.{name}" for name in testing.__all__} <= set(NAMES)
-    assert len(NAMES) == len(set(NAMES))
+def test_every_public_name_has_one_entry() -> None:
+    assert {entry for entry in ENTRIES if entry.count(".") == 1} == {f"tq.{name}" for name in tq.__all__}
+    assert {f"tq.testing.{name}" for name in testing.__all__} <= set(ENTRIES)
+    assert len(ENTRIES) == len(set(ENTRIES))
 
 
-def test_each_name_is_explained() -> None:
-    page = (DOCS / "api.md").read_text(encoding="utf-8")
-    assert not re.findall(r"^###+ (.+)\n+(?:```python\n[^`]*```\n+)?(?=#|\Z)", page, re.MULTILINE)
-    assert not re.findall(r"^\| `(\w+)` \| `\w+` \| +\|$", page, re.MULTILINE)
+def test_every_entry_has_a_docstring() -> None:
+    assert [entry for entry in ENTRIES if not resolve_name(entry).__doc__] == []
+
+
+def test_every_task_option_is_documented() -> None:
+    docstrings = "\n".join(inspect.getdoc(options) or "" for options in (Options, TaskOptions))
+    assert set(re.findall(r"^    (\w+): ", docstrings, re.MULTILINE)) == DECLARED | SUBMITTED

@@ -1,0 +1,42 @@
+"""Build the documentation site into build/docs/site. Run it with ``make docs``.
+
+The pages link to each other and to source files by their paths in the repository. Zensical only reads a directory below
+its configuration file, so this script copies the pages and the files that they link to into one, with the same layout.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+BUILD = ROOT / "build" / "docs"
+LINK = re.compile(r"\]\(([^)#:\s]+)(?:#[^)\s]*)?\)")
+
+
+def site_files() -> set[Path]:
+    """Return the pages and every file in the repository that they link to."""
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    pages = [page for page in pages if not any(part.startswith(".") for part in page.relative_to(ROOT).parts)]
+    linked = {(page.parent / target).resolve() for page in pages for target in LINK.findall(page.read_text("utf-8"))}
+    return {*pages, *(path for path in linked if path.is_file() and path.is_relative_to(ROOT))}
+
+
+def main() -> int:
+    if BUILD.exists():
+        shutil.rmtree(BUILD)
+    for source in site_files():
+        copy = BUILD / "pages" / source.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, copy)
+    config = shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)
+    # In strict mode, a link to a missing page or anchor fails the build.
+    command = [sys.executable, "-m", "zensical", "build", "--strict", "--config-file", config]
+    return subprocess.run(command, cwd=BUILD, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,116 @@
+"""A Griffe extension that makes the API reference show tq's classes as users see them.
+
+Griffe reads the source without importing it. It therefore needs help with the client methods that ``verb()`` generates
+and with the constructors that attrs generates, and it cannot tell which members are only for tq's own use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import griffe
+
+INTERNAL_MEMBERS = {
+    "App": ["ask", "begin_anew", "cron_plans", "decode"],
+    "BoundTask": ["call", "check", "decode"],
+    "TaskHandle": ["aresult_here", "definition", "result_here", "submitted_as"],
+    "Workflow": ["app", "asubmit_as", "asubmit_by", "known_as", "last", "submit_as", "submit_by"],
+    "GroupHandle": ["blaming_member"],
+    "Context": ["aside", "cancel", "remembering", "wait_by", "word"],
+    "Promise": ["encoded", "question"],
+    "Handlers": ["add", "get"],
+    "GroupSpec": ["row"],
+    "JsonCodec": ["check"],
+    "Worker": ["close", "could_take", "has_leases"],
+    "Connections": ["before", "after", "around"],
+    "TracingClient": ["before_submit", "after_submit", "around"],
+    "TracingWorker": ["around", "around_async"],
+}
+"""Members without a leading underscore that only other parts of tq use, by class name."""
+INTERNAL_CONSTRUCTORS = """Task AsyncTask BoundTask TaskHandle Workflow Group WorkflowHandle GroupHandle Context Events
+    AsyncEvents Session AsyncSession Promise Inline MemoryBroker Cluster Worker Stopped OwnGroup"""
+"""Classes whose instances users receive from tq and never construct."""
+TEST_PARAMETERS = ("clock", "random")
+"""Constructor parameters that only tq's own tests pass."""
+ATTRS_DECORATORS = {"attrs.define", "attrs.frozen"}
+
+
+class PublicApi(griffe.Extension):
+    def on_package(self, *, pkg: griffe.Module, **kwargs: Any) -> None:
+        classes = list(_classes(pkg))
+        # Each pass covers all classes, because a class depends on the results for its base classes.
+        for change in (_add_client_methods, _add_attrs_constructor, _add_error_code, _hide_internals):
+            for cls in classes:
+                change(cls)
+
+
+def _classes(module: griffe.Module) -> Iterator[griffe.Class]:
+    for member in module.members.values():
+        if isinstance(member, griffe.Module):
+            yield from _classes(member)
+        elif isinstance(member, griffe.Class):
+            yield member
+
+
+def _add_client_methods(cls: griffe.Class) -> None:
+    """Replace each ``name = verb(Verbs.name)`` with a method that has the wrapped method's signature and docstring."""
+    if cls.name.startswith("Async"):
+        return  # The page lists these methods once, for the blocking classes.
+    for name, member in list(cls.members.items()):
+        call = member.value if isinstance(member, griffe.Attribute) else None
+        if not isinstance(call, griffe.ExprCall) or str(call.function) != "verb":
+            continue
+        owner, _, wrapped_name = call.arguments[0].canonical_path.rpartition(".")
+        wrapped = cls.modules_collection[owner].all_members[wrapped_name]
+        returns = wrapped.returns.slice if isinstance(wrapped.returns, griffe.ExprSubscript) else wrapped.returns
+        method = griffe.Function(name, parameters=wrapped.parameters, returns=returns, lineno=member.lineno)
+        if wrapped.docstring:
+            text = wrapped.docstring.value if name == wrapped_name else f"An alias of `{wrapped_name}`."
+            method.docstring = griffe.Docstring(
+                text, parent=method, parser=wrapped.docstring.parser, parser_options=wrapped.docstring.parser_options
+            )
+        cls.set_member(name, method)
+
+
+def _add_attrs_constructor(cls: griffe.Class) -> None:
+    decorator = next((each for each in cls.decorators if each.callable_path in ATTRS_DECORATORS), None)
+    if decorator is None or "__init__" in cls.members:
+        return
+    parameters = [griffe.Parameter("self")]
+    for name, field in cls.members.items():
+        if not isinstance(field, griffe.Attribute) or "property" in field.labels or field.annotation is None:
+            continue
+        default, options = field.value, {}
+        if isinstance(default, griffe.ExprCall) and default.canonical_path == "attrs.field":
+            options = _keywords(default)
+            default = options.get("default", "..." if "factory" in options else None)
+        if str(options.get("init")) == "False" or "instance-attribute" not in field.labels:
+            continue
+        is_keyword_only = str({**_keywords(decorator.value), **options}.get("kw_only")) == "True"
+        kind = griffe.ParameterKind.keyword_only if is_keyword_only else griffe.ParameterKind.positional_or_keyword
+        parameters.append(griffe.Parameter(name.lstrip("_"), annotation=field.annotation, default=default, kind=kind))
+    cls.set_member("__init__", griffe.Function("__init__", parameters=griffe.Parameters(*parameters)))
+
+
+def _keywords(call: object) -> dict[str, Any]:
+    arguments = call.arguments if isinstance(call, griffe.ExprCall) else ()
+    return {each.name: each.value for each in arguments if isinstance(each, griffe.ExprKeyword)}
+
+
+def _add_error_code(cls: griffe.Class) -> None:
+    if cls.module.path == "tq.errors" and cls.docstring and "code" in cls.members and cls.name != "TqError":
+        cls.docstring.value += f"\n\nError code: `{cls.members['code'].value}`."
+
+
+def _hide_internals(cls: griffe.Class) -> None:
+    for name in INTERNAL_MEMBERS.get(cls.name, ()):
+        if name in cls.all_members:
+            # Undocumented members are left out. This one also shadows an inherited member of the same name.
+            cls.set_member(name, griffe.Attribute(name))
+    if cls.name in INTERNAL_CONSTRUCTORS.split():
+        cls.set_member("__init__", griffe.Attribute("__init__"))
+    elif isinstance(constructor := cls.members.get("__init__"), griffe.Function):
+        constructor.parameters = griffe.Parameters(
+            *(each for each in constructor.parameters if each.name not in TEST_PARAMETERS)
+        )
