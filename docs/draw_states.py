@@ -1,5 +1,4 @@
-"""Draw the states of a task into docs/semantics.md, from the table that the machine
-uses: ``python docs/draw_states.py``."""
+"""Regenerate the state diagram in docs/guarantees.md from the transition table: ``python docs/draw_states.py``."""
 
 from __future__ import annotations
 
@@ -8,13 +7,13 @@ from pathlib import Path
 from tq.machine.tasks.task import TRANSITIONS
 from tq.words import State
 
-PAGE = Path(__file__).parent / "semantics.md"
+PAGE = Path(__file__).parent / "guarantees.md"
 BEGIN = "<!-- drawn by docs/draw_states.py -->\n"
 END = "<!-- end of the drawing -->\n"
 
 
 def picture() -> str:
-    """A Mermaid diagram, which can also be read as a list."""
+    """Return a Mermaid diagram whose source is also readable as a list."""
     edges: dict[tuple[str, str], list[str]] = {}
     for (old, event), targets in TRANSITIONS.items():
         for new in sorted(map(_name, targets)):
@@ -24,7 +23,7 @@ def picture() -> str:
 
 
 def drawn(text: str) -> str:
-    """The page with the picture as it should be."""
+    """Return the page with an up-to-date diagram."""
     before, rest = text.split(BEGIN)
     _, after = rest.split(END)
     return before + BEGIN + picture() + END + after

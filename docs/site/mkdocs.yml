@@ -44,6 +44,7 @@ nav:
       - docs/api.md
       - docs/cli.md
       - docs/configuration.md
+      - docs/task-reference.md
       - docs/client.md
       - docs/worker-reference.md
       - docs/celery-reference.md
