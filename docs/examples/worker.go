@@ -1,4 +1,4 @@
-// This worker uses tq's HTTP API and only the Go standard library. It converts the payload of "upper" tasks to uppercase.
+// This worker uses the HTTP API and only the Go standard library. It converts "upper" payloads to uppercase.
 package main
 
 import (
