@@ -6,6 +6,7 @@ and with the constructors that attrs generates, and it cannot tell which members
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator
 from typing import Any
 
@@ -34,13 +35,20 @@ INTERNAL_CONSTRUCTORS = """Task AsyncTask BoundTask TaskHandle Workflow Group Wo
 TEST_PARAMETERS = ("clock", "random")
 """Constructor parameters that only tq's own tests pass."""
 ATTRS_DECORATORS = {"attrs.define", "attrs.frozen"}
+OPERATORS = {"*": operator.mul, "/": operator.truediv}
 
 
 class PublicApi(griffe.Extension):
     def on_package(self, *, pkg: griffe.Module, **kwargs: Any) -> None:
         classes = list(_classes(pkg))
         # Each pass covers all classes, because a class depends on the results for its base classes.
-        for change in (_add_client_methods, _add_attrs_constructor, _add_error_code, _hide_internals):
+        for change in (
+            _add_client_methods,
+            _add_attrs_constructor,
+            _show_default_values,
+            _add_error_code,
+            _hide_internals,
+        ):
             for cls in classes:
                 change(cls)
 
@@ -98,6 +106,27 @@ def _keywords(call: object) -> dict[str, Any]:
     return {each.name: each.value for each in arguments if isinstance(each, griffe.ExprKeyword)}
 
 
+def _show_default_values(cls: griffe.Class) -> None:
+    """Show numeric defaults as numbers instead of as the names of internal constants."""
+    for method in cls.members.values():
+        for parameter in method.parameters if isinstance(method, griffe.Function) else ():
+            if (value := _number(parameter.default, cls.modules_collection)) is not None:
+                parameter.default = repr(value)
+
+
+def _number(expression: Any, modules: griffe.ModulesCollection) -> float | None:
+    """Evaluate products and quotients of literals and constants. Return None for any other expression."""
+    if isinstance(expression, griffe.ExprBinOp) and expression.operator in OPERATORS:
+        left, right = _number(expression.left, modules), _number(expression.right, modules)
+        return None if left is None or right is None else OPERATORS[expression.operator](left, right)
+    if isinstance(expression, (griffe.ExprName, griffe.ExprAttribute)) and expression.canonical_path.startswith("tq."):
+        constant = modules[expression.canonical_path]
+        return _number(constant.value, modules) if constant.is_attribute else None
+    if isinstance(expression, str) and expression.replace(".", "", 1).isdigit():
+        return float(expression) if "." in expression else int(expression)
+    return None
+
+
 def _add_error_code(cls: griffe.Class) -> None:
     if cls.module.path == "tq.errors" and cls.docstring and "code" in cls.members and cls.name != "TqError":
         cls.docstring.value += f"\n\nError code: `{cls.members['code'].value}`."
@@ -109,7 +138,8 @@ def _hide_internals(cls: griffe.Class) -> None:
             # Undocumented members are left out. This one also shadows an inherited member of the same name.
             cls.set_member(name, griffe.Attribute(name))
     if cls.name in INTERNAL_CONSTRUCTORS.split():
-        cls.set_member("__init__", griffe.Attribute("__init__"))
+        for owner in (cls, *cls.mro()):
+            owner.members.pop("__init__", None)
     elif isinstance(constructor := cls.members.get("__init__"), griffe.Function):
         constructor.parameters = griffe.Parameters(
             *(each for each in constructor.parameters if each.name not in TEST_PARAMETERS)
