@@ -1,4 +1,4 @@
-"""An app whose failures go to Sentry, with the lines of docs/logging.md."""
+"""An app whose failures go to Sentry, set up as in docs/monitoring.md."""
 
 from __future__ import annotations
 

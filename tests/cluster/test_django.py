@@ -1,4 +1,4 @@
-"""docs/django.md is followed to the letter, on the task framework that is installed: Django's, or its backport."""
+"""Run the examples in docs/integrations.md, using Django's task framework or its backport, whichever is installed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.pages import Reader, blocks
 from tests.cluster.processes import ROOT, Ground
 
-PAGE = ROOT / "docs" / "django.md"
+PAGE = ROOT / "docs" / "integrations.md"
 HAS_TASKS = django.VERSION >= (6,)
 
 

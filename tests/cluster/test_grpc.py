@@ -278,7 +278,7 @@ def serves_https(port: int, signer: Signer) -> bool:
 )
 
 
-@pytest.mark.usefixtures("made")
+@pytest.mark.usefixtures("made", "channel")  # The channel fixture waits for the gRPC listener.
 def test_the_example_works(shared_ground: Ground, broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
     shared_ground.worker(broker, "tq.samples").start()
     exec(EXAMPLE.replace("127.0.0.1:8081", broker.grpc), {})

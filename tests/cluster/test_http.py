@@ -396,9 +396,7 @@ def test_without_a_broker_it_says_so(ground: Ground) -> None:
 
 
 def test_each_path_is_in_the_page() -> None:
-    missing = {
-        operation.path for operation in OPERATIONS if f"`{operation.path}`" not in PAGE.replace("?queue", "`?queue")
-    }
+    missing = {operation.path for operation in OPERATIONS if f"`{operation.path}`" not in PAGE}
     assert not missing
 
 
@@ -407,7 +405,7 @@ def samples(shared_ground: Ground, shared_broker: Broker) -> None:
     shared_ground.worker(shared_broker, "tq.samples").start()
 
 
-EXAMPLES = re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.partition("\n## Rules")[0], re.MULTILINE | re.DOTALL)
+EXAMPLES = re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.partition("\n## Conventions")[0], re.MULTILINE | re.DOTALL)
 RUNNERS = {"sh": ["sh", "-ec"], "python": ["python", "-c"], "js": ["node", "--input-type=module", "-e"]}
 
 

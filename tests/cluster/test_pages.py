@@ -11,7 +11,7 @@ from tests.cluster.processes import ROOT, Ground
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["logging", "monday", "celery", "outbox"])
+@pytest.mark.parametrize("page", ["monitoring", "logging", "celery", "outbox"])
 def test_the_page_can_be_followed(ground: Ground, page: str) -> None:
     follow(ground, ROOT / "docs" / f"{page}.md")
 

@@ -388,7 +388,7 @@ def test_a_key_that_is_pasted_into_the_search_is_not_shown(web: Web, queue: str)
 def test_the_example_in_javascript_works_in_its_console(page: Page, web: Web) -> None:
     (example,) = re.findall(r"^```js\n(.*?)^```$", (ROOT / "docs" / "http.md").read_text(), re.MULTILINE | re.DOTALL)
     page.goto("/")
-    text = example.replace("127.0.0.1:8080", web.address).replace("console.log(ended.state)", "return ended.state")
+    text = example.replace("127.0.0.1:8080", web.address).replace("console.log", "return ")
     assert page.evaluate(f"async () => {{ {text} }}") == "completed"
 
 
