@@ -23,7 +23,7 @@ def test_the_bounds() -> None:
         f"`CHECKPOINT_DIRTY_BYTES_MAX` ({limits.CHECKPOINT_DIRTY_BYTES_MAX // MIB} MiB)",
         f"`MAP_HEADROOM_BYTES` ({limits.MAP_HEADROOM_BYTES // MIB} MiB)",
         f"begins with {limits.MAP_BYTES_INITIAL // MIB} MiB",
-        f"{lmdb_store.MAP_GROWTH_BYTES_MAX >> 30} GiB at most at once",
+        f"at most {lmdb_store.MAP_GROWTH_BYTES_MAX >> 30} GiB at a time",
         f"`[storage] checkpoint_ms` ({limits.CHECKPOINT_MS_DEFAULT} ms)",
         f"at most {store.KEY_BYTES_MAX} bytes",
         f"hash of {keys.HASH_BYTES} bytes",
