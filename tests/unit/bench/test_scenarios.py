@@ -17,7 +17,9 @@ PAGE = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
 
 
 def test_every_scenario_is_described_in_the_documentation() -> None:
-    rows = re.findall(r"^\| (\w.*?) \|", PAGE.read_text("utf-8").partition("## Measure it")[2], re.M)
+    rows = re.findall(
+        r"^\| (?!Scenario )(\w.*?) \|", PAGE.read_text("utf-8").partition("## Running the benchmarks")[2], re.M
+    )
     assert {*SCENARIOS, "S8", "worker"} == {name for row in rows for name in row.split(", ")}
 
 
