@@ -126,7 +126,8 @@ class Reader:
         name = kind if kind not in self.background else f"{kind}-{len(self.background)}"
         if kind == "dev":
             clients = self.clients if "--nodes" in arguments else self.clients[:1]
-            arguments = [*arguments, "--listen", ",".join(clients)]
+            web = ",".join(f"127.0.0.1:{port}" for port in free_ports(len(clients)))
+            arguments = [*arguments, "--listen", ",".join(clients), "--http", web]
         environ = (
             {**self.environ, "TQ_NODE__METRICS_LISTEN": f"127.0.0.1:{self.ports['9091']}"}
             if kind == "dev"

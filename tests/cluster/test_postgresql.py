@@ -1,4 +1,4 @@
-"""What docs/howto.md says of fences in PostgreSQL, on a real server."""
+"""Run the fencing token example in docs/integrations.md against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ def connection() -> Iterator[Any]:
 
 
 def test_an_older_attempt_is_refused(connection: Any) -> None:
-    page = blocks(ROOT / "docs" / "howto.md")
+    page = blocks(ROOT / "docs" / "integrations.md")
     (source,) = [text for _language, text in page if text.startswith("# fenced.py\n")]
     names: dict[str, Any] = {}
     exec(source, names)
-    keep = names["keep"]
+    save = names["save"]
     connection.execute("CREATE TABLE documents (name TEXT PRIMARY KEY, text TEXT, fence BIGINT NOT NULL)")
     highest = (1 << 63) - 1
-    assert keep(connection, "a", "first", 1024, places="%s")
-    assert keep(connection, "a", "second", highest, places="%s")
-    assert not keep(connection, "a", "first, late", 1024, places="%s")
-    assert not keep(connection, "a", "second, again", highest, places="%s")
+    assert save(connection, "a", "first", 1024, placeholder="%s")
+    assert save(connection, "a", "second", highest, placeholder="%s")
+    assert not save(connection, "a", "first, late", 1024, placeholder="%s")
+    assert not save(connection, "a", "second, again", highest, placeholder="%s")
     assert connection.execute("SELECT text, fence FROM documents").fetchall() == [("second", highest)]
