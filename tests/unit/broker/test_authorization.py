@@ -23,7 +23,7 @@ PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
 
 
 def of_the_page() -> dict[str, Permission]:
-    table = PAGE.split("| permission | requests |\n|---|---|\n")[1].split("\n\n")[0]
+    table = PAGE.split("| Required permission | Requests |\n|---|---|\n")[1].split("\n\n")[0]
     rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
     return {
         name: reduce(or_, [NAMES[one] for one in re.findall(r"`(\w+)`", needed)], NONE)

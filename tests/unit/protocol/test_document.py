@@ -83,7 +83,7 @@ def test_frames_by_themselves() -> None:
 
 
 def test_settings_of_a_queue() -> None:
-    section = FLAT[FLAT.index("### Settings of a queue") : FLAT.index("### Work")]
+    section = FLAT[FLAT.index("### Queue settings") : FLAT.index("### Workers")]
     for name in QueueSettings().shown():
         assert f"`{name}`" in section
     assert f"1 … {limits.QUEUE_REASON_CHARS_MAX} characters" in section
@@ -126,7 +126,7 @@ def test_error_codes() -> None:
 
 def test_options() -> None:
     assert vectors.completed(DOCUMENT) == DOCUMENT, "run python -m tests.unit.protocol.vectors"
-    table = DOCUMENT.split("\n| number | option |")[1].split("\n\n")[0]
+    table = DOCUMENT.split("\n| Number | Option |")[1].split("\n\n")[0]
     rows = re.findall(r"^\| (\d+) \| (\w+) \|", table, re.MULTILINE)
     named = [(int(number), name) for number, name in rows]
     assert sorted(named) == sorted((int(option), option.name.lower()) for option in spec.Option)
@@ -155,35 +155,35 @@ def test_what_is_shown_of_a_worker() -> None:
 
 def test_connection_states() -> None:
     rows = re.findall(r"^\| (\w+) \| .* \|$", DOCUMENT[: DOCUMENT.index("## Frames")], re.MULTILINE)
-    assert rows == ["state", *[state.value for state in ConnectionState]]
+    assert rows == ["State", *[state.value for state in ConnectionState]]
 
 
 @pytest.mark.parametrize(
     ("row", "value"),
     [
-        ("payload, bytes", limits.PAYLOAD_BYTES_MAX),
-        ("result, bytes", limits.RESULT_BYTES_MAX),
-        ("headers of a task, bytes of names and values", limits.HEADERS_BYTES_MAX),
-        ("texts of one error, bytes; longer is cut, with a mark", limits.ERROR_TEXT_BYTES_MAX),
-        ("name, characters", limits.NAME_CHARS_MAX),
-        ("unique or idempotency key, characters", limits.KEY_CHARS_MAX),
-        ("tags of a task", limits.TAGS_MAX),
-        ("tasks, ids or results in one request", limits.BATCH_TASKS_MAX),
-        ("specs or results of one request, bytes", limits.BATCH_BYTES_MAX),
-        ("type and body of a frame, bytes", limits.FRAME_BYTES_MAX),
-        ("the same before HELLO is answered", limits.FRAME_HELLO_BYTES_MAX),
-        ("containers inside each other", limits.CBOR_DEPTH_MAX),
-        ("requests in flight on a connection", limits.REQUESTS_IN_FLIGHT_MAX),
-        ("tasks of one claim", limits.CLAIM_TASKS_MAX),
-        ("tasks held by a session", limits.SESSION_TASKS_MAX),
-        ("types of a session", limits.SESSION_TYPES_MAX),
-        ("queues of a session", limits.SESSION_QUEUES_MAX),
-        ("wait of a claim, ms", limits.CLAIM_WAIT_MS_MAX),
-        ("wait for a task, ms", limits.WAIT_MS_MAX),
-        ("tasks of a page", limits.LIST_TASKS_MAX),
-        ("any duration, ms", limits.DURATION_MS_MAX),
-        ("time until HELLO, ms", limits.HELLO_TIMEOUT_MS),
-        ("time without a frame, ms", limits.IDLE_TIMEOUT_MS),
+        ("Payload (bytes)", limits.PAYLOAD_BYTES_MAX),
+        ("Result (bytes)", limits.RESULT_BYTES_MAX),
+        ("Header names and values per task (bytes)", limits.HEADERS_BYTES_MAX),
+        ("Error text before truncation (bytes)", limits.ERROR_TEXT_BYTES_MAX),
+        ("Name (characters)", limits.NAME_CHARS_MAX),
+        ("Unique or idempotency key (characters)", limits.KEY_CHARS_MAX),
+        ("Tags per task", limits.TAGS_MAX),
+        ("Tasks, IDs or results per request", limits.BATCH_TASKS_MAX),
+        ("Specs or results per request (bytes)", limits.BATCH_BYTES_MAX),
+        ("Frame type and body (bytes)", limits.FRAME_BYTES_MAX),
+        ("Frame type and body before the HELLO reply (bytes)", limits.FRAME_HELLO_BYTES_MAX),
+        ("CBOR nesting depth", limits.CBOR_DEPTH_MAX),
+        ("Requests in flight per connection", limits.REQUESTS_IN_FLIGHT_MAX),
+        ("Tasks per claim", limits.CLAIM_TASKS_MAX),
+        ("Tasks held per session", limits.SESSION_TASKS_MAX),
+        ("Task types per session", limits.SESSION_TYPES_MAX),
+        ("Queues per session", limits.SESSION_QUEUES_MAX),
+        ("CLAIM_TASK wait (ms)", limits.CLAIM_WAIT_MS_MAX),
+        ("WAIT_TASK wait (ms)", limits.WAIT_MS_MAX),
+        ("Tasks per page", limits.LIST_TASKS_MAX),
+        ("Any duration (ms)", limits.DURATION_MS_MAX),
+        ("Time to send HELLO (ms)", limits.HELLO_TIMEOUT_MS),
+        ("Connection idle time (ms)", limits.IDLE_TIMEOUT_MS),
     ],
 )
 def test_bounds(row: str, value: int) -> None:

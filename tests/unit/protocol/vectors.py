@@ -66,7 +66,7 @@ def text() -> str:
 
 def completed(page: str) -> str:
     """The page with a row for each option."""
-    before, head, behind = page.partition("\n| number | option | value | default |\n")
+    before, head, behind = page.partition("\n| Number | Option | Value | Default |\n")
     table, end, rest = behind.partition("\n\n")
     for option, form in PLAIN.items():
         row = f"| {option.value} | {option.name.lower()} |"
