@@ -403,7 +403,7 @@ class StorageSection:
 @attrs.frozen
 class LimitsSection:
     """Bounds that an operator may change. The others are fixed: see `tq/limits.py` and, for
-    clients, [protocol.md](protocol.md#bounds)."""
+    clients, [protocol.md](protocol.md#limits)."""
 
     disk_free_min_bytes: int = _key(
         limits.DISK_FREE_BYTES_MIN_DEFAULT,

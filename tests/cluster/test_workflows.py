@@ -1,5 +1,5 @@
 """Workflows, schedules and limits on three real nodes whose leader is killed again and again: the end is the one that
-docs/semantics.md promises. ``TQ_LONG=1``: with 10,000 tasks, and ten changes of leader for a schedule."""
+docs/guarantees.md promises. ``TQ_LONG=1``: with 10,000 tasks, and ten changes of leader for a schedule."""
 
 from __future__ import annotations
 

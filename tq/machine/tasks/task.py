@@ -1,6 +1,6 @@
 """A task's life: the table of its transitions, and its header, the packed record that says where it is.
 
-Theory. ``TRANSITIONS`` is the only list of what may happen to a task; the picture in docs/semantics.md is drawn from
+Theory. ``TRANSITIONS`` is the only list of what may happen to a task; the picture in docs/guarantees.md is drawn from
 it. Whoever changes a state names the event, and ``check`` stops the node if the table does not know the step: a
 transition that is not there is a bug, and going on would spread it.
 
