@@ -129,7 +129,8 @@ def _number(expression: Any, modules: griffe.ModulesCollection) -> float | None:
 
 def _add_error_code(cls: griffe.Class) -> None:
     if cls.module.path == "tq.errors" and cls.docstring and "code" in cls.members and cls.name != "TqError":
-        cls.docstring.value += f"\n\nError code: `{cls.members['code'].value}`."
+        code = str(cls.members["code"].value).strip("'")
+        cls.docstring.value += f"\n\nError code: `{code}`."
 
 
 def _hide_internals(cls: griffe.Class) -> None:
