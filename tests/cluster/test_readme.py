@@ -45,7 +45,7 @@ def test_the_readme_can_be_followed(ground: Ground) -> None:
 
 def test_the_first_screen_shows_how_to_install_run_and_test() -> None:
     first_screen = "\n".join(PAGE.read_text(encoding="utf-8").splitlines()[:40])
-    for command in ("make demo", "make test", "pip install .", "tq dev"):
+    for command in ("make demo", "make test", "tq dev", "pip install ."):
         assert command in first_screen
 
 
