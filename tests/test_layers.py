@@ -231,7 +231,7 @@ DOORS: dict[str, set[str]] = {
     "config": {"pathlib", "os"},
     "replacing": {"builtins.open", "fcntl", "os", "shutil", "stat", "sys", "tempfile"},
     "saved": {"builtins.open", "os"},
-    "logs": {"io", "logging", "os", "structlog", "sys", "threading", "warnings"},
+    "logs": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
     "log_lines": {"logging", "structlog", "sys", "traceback"},
     "user_logging": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
     "cbor": {"cbor2"},

@@ -12,6 +12,7 @@ Lost lines are counted, and the count is the next line that is written.
 
 from __future__ import annotations
 
+import contextvars
 import io
 import json
 import logging
@@ -281,6 +282,21 @@ def only_json() -> None:
     sys.unraisablehook = lambda found: uncaught(found.exc_type, found.exc_value, found.exc_traceback)
 
 
+def flush_printed() -> None:
+    """Write this thread's unfinished printed lines to a JSON log."""
+    for stream in (sys.stdout, sys.stderr):
+        if type(stream) is Printed:
+            stream.flush()
+
+
+class _Begun(threading.local):
+    """A thread's unfinished line, and the fields and context of the task that began it."""
+
+    text = ""
+    facts: Mapping[str, str]
+    context: contextvars.Context
+
+
 class Printed(io.TextIOBase):
     """A standard stream of a process whose log is JSON: what is written there and is none becomes a line of it."""
 
@@ -291,7 +307,7 @@ class Printed(io.TextIOBase):
         self._stream = stream
         self._name = name
         self._lines = Lines(getattr(stream.buffer, "raw", stream.buffer), "json")
-        self._begun = threading.local()  # a line of each thread
+        self._begun = _Begun()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -310,17 +326,25 @@ class Printed(io.TextIOBase):
         """A handler may; others go on."""
 
     def write(self, text: str, /) -> int:
-        self._begun.text = getattr(self._begun, "text", "") + text
+        begun, facts = self._begun, _Chosen.facts()
+        if begun.text and begun.facts != facts:  # Another task on this thread left its line unfinished.
+            self.flush()
+        if not begun.text:
+            begun.facts, begun.context = facts, contextvars.copy_context()
+        begun.text += text
         if len(self._begun.text) > PRINTED_CHARS_MAX or (text.endswith("\n") and not _is_amid_trace(self._begun.text)):
             self.flush()
         return len(text)
 
     def flush(self) -> None:
-        text = getattr(self._begun, "text", "").strip("\r\n")
-        self._begun.text = ""
-        if text and None not in map(parsed, text.split("\n")):
+        text, self._begun.text = self._begun.text.strip("\r\n"), ""
+        if text:
+            self._begun.context.run(self._log, text)
+
+    def _log(self, text: str) -> None:
+        if None not in map(parsed, text.split("\n")):
             self._lines.write(f"{escaped_json(text)}\n")
-        elif text:
+        else:
             values = {"level": "info", "logger": self._name, "event": text}
             if _Chosen.heard is None or _Chosen.heard(values):
                 self._lines.write(f"{_JSON(with_fields(_STAMP(None, '', values), _Chosen.facts()))}\n")

@@ -90,6 +90,7 @@ def _logged(context: Context) -> Logged:
 
 def with_last_lines(context: Context, said: Said) -> Said:
     """Return the outcome of a finished attempt, with its last lines if it failed."""
+    logs.flush_printed()
     logged = context.logged
     if logged is None:
         return said

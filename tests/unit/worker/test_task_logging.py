@@ -366,10 +366,11 @@ def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
     task = """
 from tq import logs
 class Pipe:
-    def write(self, data): return os.write(2, data[:16])
+    def write(self, data): return os.sched_yield() or os.write(2, data[:16])
 logs.configure('info', 'json', raw=Pipe())
 worker_log.user_logging.records.install()
-calls = [lambda each=each: [each.info('x' * 2000) for _ in range(10)] for each in (log, slog, log, slog)]
+start = threading.Barrier(4)
+calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] for each in (log, slog, log, slog)]
 threads = [threading.Thread(target=call) for call in calls]
 [thread.start() for thread in threads], [thread.join() for thread in threads]
 """
@@ -397,3 +398,21 @@ with contextlib.redirect_stdout(io.StringIO()) as captured:
 assert captured.getvalue() == 'paid\\n'
 """
     assert run("console()", task).log.count("paid") == 1
+
+
+def test_printed_text_without_a_newline_belongs_to_the_task_that_printed_it(run: Run) -> None:
+    task = """
+def attempt():
+    CURRENT.set(context)
+    print('first', end='')
+    CURRENT.set(None)
+    print('other')
+    CURRENT.set(context)
+    print('last', end='')
+    worker_log.with_last_lines(context, (-1, None))
+thread = threading.Thread(target=attempt)
+thread.start(), thread.join()
+"""
+    result = run("", task, "json")
+    lines = [(line["event"], line.get("id")) for line in result.lines]
+    assert lines == [("first", result.id), ("other", None), ("last", result.id)]
