@@ -66,7 +66,7 @@ MUTANTS = (
             "import CURRENT\n",
             "import CURRENT\nfrom tq.world import RealRandom\n",
         ),
-        ("app/steps/submits.py", "    ids[flow.last] = last\n", ""),
+        ("app/steps/submits.py", "        ids[number] = to_text(id)\n", "        pass\n"),
     ),
     _steps(
         "a time-out of a wait begins anew with each run",
