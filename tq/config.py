@@ -1,12 +1,13 @@
-"""Configuration: a TOML file, under the environment, under flags; every key known, every value checked.
+"""Load and validate the broker configuration from a TOML file, environment variables and command-line flags.
 
-``load`` merges the three layers (file < ``TQ_SECTION__KEY`` < flag) into one plain tree, remembers where each
-value came from, and structures it into frozen records. An unknown key is refused with the nearest known one;
-all that is wrong is reported at once, with where it came from.
+``load`` merges the three sources into frozen records, and records the source of each value. Flags override
+``TQ_SECTION__KEY`` variables, which override the file. All errors are reported together.
 
-``[leases]`` and ``[retention]`` should be equal on all nodes: those of the leader count. The others are this node's
-own. Adding a key: one attribute with its words below; ``tq config show`` follows, and so does docs/configuration.md:
-``python -m tq.cli.reference docs/configuration.md``. The docstring of a section is what the page says of it.
+``[leases]`` and ``[retention]`` should be equal on all nodes, because the leader's values apply. The other sections
+are specific to each node.
+
+To add a setting, add an attribute to its section and run ``make pages``. The descriptions appear in ``tq config show``
+and docs/configuration.md. Each section's docstring becomes its introduction on that page.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ from tq.errors import ConfigError
 
 
 def _key(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
-    """A key. comment: what it does, in a line; ``tq config show -v`` has it, too.
-    more: what the page adds, in Markdown."""
+    """Define a setting.
+
+    ``comment`` is the one-line description that ``tq config show -v`` prints. The configuration reference appends
+    ``more``, which is Markdown.
+    """
     return attrs.field(default=default, metadata={"comment": comment, "more": more}, **kwargs)
 
 
@@ -194,41 +198,41 @@ def _is_port(text: str) -> bool:
 
 @attrs.frozen
 class NodeSection:
-    """This node alone."""
+    """This node's name, data directory and network addresses."""
 
     id: str = _key(
         "n1",
-        "Name of this node, unique in its cluster.",
-        "Names the voter in the term files: do not change it on a data folder that is in use.",
+        "The node's name, which must be unique in the cluster.",
+        "The Raft term files record this name, so do not change it once the data directory is in use.",
         validator=is_name,
     )
     data_dir: str = _key(
         "tq-data",
-        "Folder of the journal and the store; relative to the configuration file.",
-        "Made if it is not there, readable by its owner only, locked while a broker runs on it.",
+        "The directory for the journal and the store.",
+        "The broker creates it if necessary, with access for its owner only, and locks it while running.",
         validator=is_folder,
     )
     listen: str = _key(
         f"127.0.0.1:{limits.PORT_CLIENT}",
-        "Address for clients and workers; all of them, where a name has several.",
-        "As soon as other machines can reach it, clients need TLS and a key: see [security.md](security.md).",
+        "The address on which the node accepts clients and workers.",
+        "If other machines can reach this address, clients need [TLS and an API key](security.md) by default.",
         validator=is_host_port,
     )
     advertise: str = _key(
         "",
-        "Address that clients dial, where that is not `listen`; for a node alone.",
-        "In a cluster it is `client` in `cluster.peers`.",
+        "The address that clients use to reach a single node, if it differs from `listen`.",
+        "In a cluster, set `client` in `cluster.peers` instead.",
         validator=may_be_host_port,
     )
     peer_listen: str = _key(
         f"127.0.0.1:{limits.PORT_PEER}",
-        "Address for the other nodes; used if there are any.",
-        "Without TLS between the nodes only one of this machine.",
+        "The address on which the node accepts connections from other nodes.",
+        "A single node does not use it. It must be a loopback address unless the nodes use [TLS](#tls).",
         validator=is_host_port,
     )
     metrics_listen: str = _key(
         f"127.0.0.1:{limits.PORT_METRICS}",
-        "Address of /metrics, /health/live and /health/ready.",
+        "The address that serves /metrics, /health/live and /health/ready.",
         "See [Health and metrics](#health-and-metrics).",
         validator=is_host_port,
     )
@@ -266,69 +270,77 @@ def are_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[P
 
 @attrs.frozen
 class ClusterSection:
-    """The group that it belongs to."""
+    """The cluster that this node belongs to. A single node does not need this section."""
 
     name: str = _key(
-        "tq", "Name of the cluster, for people.", "Written into the log when the cluster is formed.", validator=is_name
+        "tq",
+        "A human-readable name for the cluster.",
+        "It is written to the Raft log when the cluster is created.",
+        validator=is_name,
     )
     peers: tuple[PeerEntry, ...] = _key(
         (),
-        "All nodes of the cluster, this one too; none for a node alone.",
-        f"Each is `{PEERS_EXAMPLE}`: where the others and where clients reach it. A cluster is formed of the "
-        "nodes in it, so it must be the same on all; from then on the nodes know who belongs to them, also who is added later.",
+        "All nodes of the cluster, including this one. Omit it for a single node.",
+        f"Each entry has the form `{PEERS_EXAMPLE}`. Other nodes connect to `peer`, and clients connect to `client`. "
+        "The list must be identical on all nodes when the cluster is created. After that, the cluster tracks its own "
+        "membership, including nodes that you add later.",
         validator=are_peers,
     )
     secret_file: str = _key(
         "",
-        "File with the secret by which the nodes know each other; relative to the configuration file.",
-        "At least 16 bytes, the same on all nodes, readable by nobody else. Needed as soon as there are several nodes. To change it without a stop, "
-        "add the new one in a second line, then swap the lines, then remove the old one, and restart the nodes one by one after each step.",
+        "The file with the shared secret that nodes use to authenticate each other.",
+        "It is required if there are several nodes. The secret must be at least 16 bytes long and identical on all "
+        "nodes. The file must not be world-readable. To rotate the secret without downtime, add the new secret as a "
+        "second line, then swap the lines, then remove the old secret. Restart the nodes one at a time after each "
+        "step.",
     )
     join: Literal["true", "false"] = _key(
         "false",
-        "Whether a new node is added to its cluster by itself, without `tq cluster add`.",
-        "For machines that come and go, as pods do. Only with an empty data directory, and a name that no node has. "
-        "Such a node need not stand in `peers`: then `node.id` is the name of its host.",
+        "Whether a new node joins the cluster automatically, without `tq cluster add`.",
+        "Use it where machines are created automatically, as on Kubernetes. The node needs an empty data directory "
+        "and an unused name. If the node is not listed in `peers`, its `node.id` must be its host name.",
     )
     bootstrap: Literal["true", "false"] = _key(
         "true",
         "Whether nodes with empty data directories may create a new cluster.",
-        "Set it to false once the cluster exists, so that lost or unmounted disks can never lead to a second cluster. "
-        "An empty node can still be added, be rebuilt, or join a restored node. A node without peers does not start.",
+        "Set it to false once the cluster exists, so that lost or unmounted disks cannot lead to a second cluster. "
+        "An empty node can then still be added, be rebuilt, or join a restored node. An empty node without peers "
+        "does not start.",
     )
     profile: Literal["default", "fast"] = _key(
         "default",
-        "Raft timing: default = 150 ms heartbeats, 600-1,200 ms elections; fast = 50, 200-400.",
-        "Without effect on a single node.",
+        "The Raft heartbeat interval and election timeout.",
+        "`default` sends heartbeats every 150 ms and has an election timeout of 600 to 1,200 ms. `fast` uses 50 ms "
+        "and 200 to 400 ms. The setting has no effect on a single node.",
     )
 
 
 @attrs.frozen
 class LeasesSection:
-    """When a worker loses its tasks. The values of the leader count, so set the same on all nodes: one that has others
-    says so in its log. To change them, restart the nodes one by one."""
+    """The timeouts after which a worker loses its tasks. The leader's values apply, so use the same values on all
+    nodes. A node logs a message if its values differ. To change them, restart the nodes one at a time."""
 
     lease_ms: int = _key(
         limits.LEASE_MS_DEFAULT,
-        "A task is given to another when its lease was not renewed for this long.",
-        "Shorter: tasks of a dead worker are retried sooner. Longer: a worker may be unreachable for longer.",
+        "How long a lease lasts without renewal before the task is reassigned.",
+        "A lower value retries a dead worker's tasks sooner. A higher value tolerates longer network interruptions.",
         validator=Between(200, limits.DAY_MS),
     )
     heartbeat_ms: int = _key(
         limits.HEARTBEAT_MS_DEFAULT,
         "How often workers send a heartbeat.",
-        "At most half of `lease_ms` and of `session_ms`. Workers learn it when they register.",
+        "It must be at most half of both `lease_ms` and `session_ms`. Workers receive this value when they register.",
         validator=Between(50, limits.HOUR_MS),
     )
     session_ms: int = _key(
         limits.SESSION_MS_DEFAULT,
-        "A worker that sent nothing for this long has lost its session.",
-        "All its leases are lost with it.",
+        "How long a worker can be silent before its session expires.",
+        "The worker then loses all of its leases.",
         validator=Between(200, limits.DAY_MS),
     )
     crashes_max: int = _key(
         limits.CRASHES_MAX_DEFAULT,
-        "Crashes (lost leases) after which a task is dead, reason poison.",
+        "The number of crashes (lost leases) after which a task is dead, with the reason `poison`.",
         validator=Between(1, 1_000),
     )
 
@@ -342,56 +354,60 @@ class LeasesSection:
 
 @attrs.frozen
 class RetentionSection:
-    """What is kept of tasks that ended. As with `[leases]`, the values of the leader count. A change also applies to
-    tasks that ended before, but not to the ids of those that are purged already."""
+    """How long finished tasks are kept. As with `[leases]`, the leader's values apply. A change also affects tasks that
+    have already finished, but not the IDs of tasks that have already been purged."""
 
     finished_keep_ms: int = _key(
         limits.FINISHED_KEEP_MS_DEFAULT,
-        "Completed, cancelled, expired and skipped tasks are kept this long.",
+        "How long completed, cancelled, expired and skipped tasks are kept.",
         validator=Between(0, limits.DURATION_MS_MAX),
     )
     finished_keep_tasks: int = _key(
         limits.FINISHED_KEEP_TASKS_DEFAULT,
-        "... and at most this many.",
-        "The oldest go first. Each costs its payload and result on disk.",
+        "The maximum number of completed, cancelled, expired and skipped tasks to keep.",
+        "The oldest are purged first. Each task's payload and result use disk space.",
         validator=Between(0, 100_000_000),
     )
     dead_keep_ms: int = _key(
-        limits.DEAD_KEEP_MS_DEFAULT, "Dead tasks are kept this long.", validator=Between(0, limits.DURATION_MS_MAX)
+        limits.DEAD_KEEP_MS_DEFAULT, "How long dead tasks are kept.", validator=Between(0, limits.DURATION_MS_MAX)
     )
     tombstone_keep_ms: int = _key(
         limits.TOMBSTONE_KEEP_MS_DEFAULT,
-        "The memory window: how long ids of purged tasks and of operations are remembered, to recognize duplicates.",
-        "A request repeated after that is a new one. Clients learn it from HELLO.",
+        "The deduplication window: how long the IDs of purged tasks and of operations are kept.",
+        "A request that is repeated after this time counts as a new request. Clients receive this value when they "
+        "connect.",
         validator=Between(0, limits.DURATION_MS_MAX),
     )
 
 
 @attrs.frozen
 class StorageSection:
-    """This node's disk."""
+    """How this node writes to its disk."""
 
     sync: Literal["inline", "thread", "auto"] = _key(
         "auto",
-        "Where the journal is synced: auto takes a thread when the disk is slow.",
-        "`inline` [syncs](raft.md#sync) on the event loop, `thread` always in the thread.",
+        "Whether the journal is synced to disk on the event loop or in a separate thread.",
+        "`inline` always [syncs](raft.md#sync) on the event loop, and `thread` always uses the thread. `auto` uses "
+        "the thread when the disk is slow.",
     )
     checkpoint_ms: int = _key(
         limits.CHECKPOINT_MS_DEFAULT,
-        "How often the store is made durable; the journal covers the time between.",
-        "Longer: fewer writes, and a longer replay after a crash. Nothing that was acknowledged depends on it.",
+        "How often the store is synced to disk.",
+        "A higher value means fewer writes, but a longer replay after a crash. It does not affect durability, "
+        "because the journal holds every change since the last checkpoint.",
         validator=Between(10, 10_000),
     )
     log_keep_bytes: int = _key(
         limits.RAFT_KEEP_BYTES,
-        "In a cluster: how much log is kept for nodes that are down.",
-        "One that misses more gets a [snapshot](raft.md#snapshots), which costs a copy of the whole state.",
+        "How much of the Raft log is kept so that unavailable nodes can catch up.",
+        "A node that falls further behind receives a [snapshot](raft.md#snapshots), which is a copy of the whole "
+        "state. The setting applies only to clusters.",
         validator=Between(limits.MIB, 1 << 40),
     )
     remote_disk: Literal["refuse", "allow"] = _key(
         "refuse",
         "Whether a new data directory may be on NFS, CIFS, 9P or FUSE.",
-        "Acknowledged tasks may be lost there. A directory that already has data is accepted, with a warning.",
+        "These file systems can lose acknowledged tasks. A directory that already has data is accepted with a warning.",
     )
 
     @property
@@ -402,52 +418,58 @@ class StorageSection:
 
 @attrs.frozen
 class LimitsSection:
-    """Bounds that an operator may change. The others are fixed: see `tq/limits.py` and, for
-    clients, [protocol.md](protocol.md#limits)."""
+    """The limits that you can configure. All other limits are fixed, and are defined in `tq/limits.py`. The [wire
+    protocol](protocol.md#limits) lists those that affect clients."""
 
     disk_free_min_bytes: int = _key(
         limits.DISK_FREE_BYTES_MIN_DEFAULT,
-        "Below this much free disk, submissions are refused; everything else continues.",
-        "Checked once a second. The answer is `DISK_FULL`. When only the [reserve](operations.md#full-disk) is left, "
-        "results of more than 1 KiB wait as well.",
+        "The free disk space below which the broker rejects submissions.",
+        "The broker checks once a second, and responds with `DISK_FULL`. Other operations continue. When only the "
+        "[reserve](operations.md#full-disk) is left, workers also hold back results larger than 1 KiB.",
         validator=Between(0, 1 << 60),
     )
     connections_max: int = _key(
         limits.CONNECTIONS_MAX,
-        "Connections of clients and workers at once.",
-        "Further ones are refused with `BACKPRESSURE`. The process needs as many file descriptors (`ulimit -n`).",
+        "The maximum number of concurrent client and worker connections.",
+        "Further connections are rejected with `BACKPRESSURE`. Each connection needs a file descriptor (`ulimit -n`).",
         validator=Between(1, 1_000_000),
     )
     connections_address_max: int = _key(
         0,
-        "Connections of clients and workers from one address; 0: no bound.",
-        "Many may share an address, behind a router or in a container.",
+        "The maximum number of client and worker connections from one IP address, or 0 for no limit.",
+        "Clients behind NAT or in containers may share an address.",
         validator=Between(0, 1_000_000),
     )
 
 
 @attrs.frozen
 class TlsSection:
-    """Encryption, by TLS 1.3. The first three keys are for mutual TLS between the nodes, all or none: without them
-    nodes reach each other on loopback only. The CA must sign for nothing but this cluster's nodes. A certificate with
-    an Extended Key Usage needs both server and client authentication."""
+    """TLS 1.3 encryption. `ca_file`, `cert_file` and `key_file` enable mutual TLS between the nodes, and must be set
+    together. Without them, nodes can only connect to each other over loopback. Use the CA only for this cluster's
+    nodes. If a certificate has an Extended Key Usage extension, it must allow both server and client authentication."""
 
-    ca_file: str = _key(
-        "", "Certificate of the CA that signs those of the nodes, PEM; relative to the configuration file."
+    ca_file: str = _key("", "The PEM certificate of the CA that signs the node certificates.")
+    cert_file: str = _key("", "This node's PEM certificate, followed by any intermediate certificates.")
+    key_file: str = _key(
+        "",
+        "The PEM private key for `cert_file`.",
+        "The key must not have a passphrase. The file must not be world-readable.",
     )
-    cert_file: str = _key("", "Certificate of this node, PEM, with intermediate ones.")
-    key_file: str = _key("", "Private key of that certificate, PEM.", "Without a pass phrase, readable by nobody else.")
     clients: Literal["auto", "true", "false", "both"] = _key(
         "auto",
-        "Whether clients and workers must use TLS; auto: where another machine can reach `node.listen`.",
-        "`both` accepts them with and without it, to turn it on while they run. It also applies to `node.metrics_listen`.",
+        "Whether clients and workers must use TLS.",
+        "`auto` requires TLS if other machines can reach `node.listen`. `both` accepts TLS and plaintext "
+        "connections, so that you can enable TLS without downtime. The setting also applies to "
+        "`node.metrics_listen`.",
     )
     client_cert_file: str = _key(
         "",
-        "Certificate for clients, PEM, for example of a public CA; without it, that of the node.",
-        "It needs the names or addresses that clients dial.",
+        "The PEM certificate that the node presents to clients. Defaults to `cert_file`.",
+        "It can come from a public CA. It must cover the host names or IP addresses that clients connect to.",
     )
-    client_key_file: str = _key("", "Private key of that certificate, PEM.", "As `key_file`.")
+    client_key_file: str = _key(
+        "", "The PEM private key for `client_cert_file`.", "It has the same requirements as `key_file`."
+    )
 
     def __attrs_post_init__(self) -> None:
         for names in (("ca_file", "cert_file", "key_file"), ("client_cert_file", "client_key_file")):
@@ -480,19 +502,20 @@ class TlsSection:
 
 @attrs.frozen
 class AuthSection:
-    """Who may do what. Keys are made by `tq keys create`; see [security.md](security.md)."""
+    """Authentication of clients and workers. Create API keys with `tq keys create`. See [Security](security.md)."""
 
     required: Literal["auto", "true", "false", "elsewhere"] = _key(
         "auto",
-        "Whether clients and workers need a key; auto: where other machines can reach a node of the cluster.",
-        "Keys that are shown are checked anyway. Set it equal on all nodes. `elsewhere` lets those of this machine in that "
-        'come in plain text and show none, until they have one; with `tls.clients = "both"`.',
+        "Whether clients and workers need an API key.",
+        "Use the same value on all nodes. `auto` requires a key if other machines can reach any node of the cluster. "
+        "`elsewhere` requires a key except for plaintext connections from this machine. Use it with `tls.clients = "
+        '"both"` until your local clients have keys. A key that a client presents is always validated.',
     )
     admin_key_file: str = _key(
         "",
-        "File with an API key that may do everything at this node; relative to the configuration file.",
-        "The way to the first key, and back in. In no log and in no backup. A second line may have another key: both are valid. "
-        "Readable by nobody else.",
+        "The file with an API key that has all permissions on this node.",
+        "Use this key to create the first API key, or to regain access. It is never written to a log or a backup. "
+        "The file may have a second valid key on a second line. The file must not be world-readable.",
     )
 
 
@@ -501,43 +524,46 @@ HTTP_AUTO = "auto"
 
 @attrs.frozen
 class HttpSection:
-    """The web UI and the HTTP API of this node: see [http.md](http.md)."""
+    """This node's web UI and [HTTP API](http.md)."""
 
     listen: str = _key(
         HTTP_AUTO,
-        f"Its address; auto: 127.0.0.1:{limits.PORT_HTTP} if that is free; empty: off.",
-        "As soon as other machines can reach it, the brokers ask for keys. It uses HTTPS then, if there is a certificate for clients.",
+        "The address of the web UI and the HTTP API. An empty string disables both.",
+        f"`auto` uses `127.0.0.1:{limits.PORT_HTTP}` if that port is free. If other machines can reach the address, "
+        "the brokers require API keys. The listener then uses HTTPS if the node has a certificate for clients.",
         validator=may_be_page,
     )
     hosts: str = _key(
         "",
-        "Names of this node in URLs, with commas between.",
-        "IP addresses and `localhost` are always accepted. Other names are refused, against DNS rebinding.",
+        "A comma-separated list of the host names by which this node is reached in URLs.",
+        "IP addresses and `localhost` are always accepted. Other names are rejected to prevent DNS rebinding.",
         validator=are_hosts,
     )
     origins: str = _key(
         "",
-        "Sites whose scripts may use the HTTP API (CORS), such as `https://dash.example`, with commas between.",
-        "Where a key is needed they send one: a login to the web UI is not valid for them.",
+        "A comma-separated list of the origins that may call the HTTP API from a browser (CORS).",
+        "An example is `https://dash.example`. If API keys are required, scripts from these origins must send one. "
+        "They cannot use a web UI login.",
         validator=are_origins,
     )
     path_prefix: str = _key(
         "",
-        "Path below which a proxy serves it, such as `/tq`; empty: none.",
-        "The proxy may strip it or leave it on.",
+        "The path under which a reverse proxy serves the web UI and the HTTP API, such as `/tq`.",
+        "The proxy may either strip the prefix or forward it.",
         validator=may_be_path,
     )
     proxies: str = _key(
         "",
-        "Addresses of proxies before it, such as `10.0.0.0/8`, with commas between.",
-        "They are believed who asks, and whether by HTTPS (`X-Forwarded-For`, `X-Forwarded-Proto`). Those on this machine always are.",
+        "A comma-separated list of trusted reverse proxy addresses or networks, such as `10.0.0.0/8`.",
+        "The node accepts `X-Forwarded-For` and `X-Forwarded-Proto` headers from these proxies. Proxies on this "
+        "machine are always trusted.",
         validator=are_networks,
     )
     log_url: str = _key(
         "",
-        "URL of your logs, for links from tasks.",
-        "`{id}`, `{worker}`, `{time}` and `{time_ms}` stand for those of the attempt that it is about; "
-        "the time is its start, as 2026-11-26T10:00:00.250Z and as epoch milliseconds.",
+        "A URL template for links from a task to your log viewer.",
+        "`{id}` is replaced by the task ID, and `{worker}` by the attempt's worker. `{time}` is the attempt's start "
+        "time, such as 2026-11-26T10:00:00.250Z. `{time_ms}` is the same time in Unix milliseconds.",
         validator=may_be_link,
     )
 
@@ -552,26 +578,28 @@ class HttpSection:
 
 @attrs.frozen
 class GrpcSection:
-    """The gRPC API. See [http.md](http.md#grpc), which also lists the packages that it requires."""
+    """The [gRPC API](http.md#grpc), which requires additional packages."""
 
     listen: str = _key(
         "",
-        "Its address; empty: off.",
-        "As soon as other machines can reach it, the brokers ask for keys. It uses TLS then, if there is a certificate for clients.",
+        "The address of the gRPC API. An empty string disables it.",
+        "If other machines can reach the address, the brokers require API keys. The listener then uses TLS if the "
+        "node has a certificate for clients.",
         validator=may_be_host_port,
     )
 
 
 @attrs.frozen
 class LogSection:
-    """Logs go to standard error. In both forms a line has a time (UTC), a level, a short event that never changes, and
-    named values. Tracebacks show no values of variables."""
+    """The broker logs to standard error. In both the text and JSON formats, each record has a UTC timestamp, a level,
+    an event name and key-value fields. The event name is a fixed string that you can search for. Tracebacks do not
+    include the values of variables."""
 
-    level: Literal["debug", "info", "warning", "error"] = _key("info", "The least severe message that is written.")
+    level: Literal["debug", "info", "warning", "error"] = _key("info", "The lowest severity that is logged.")
     format: Literal["text", "json"] = _key(
         "text",
-        "For people or for machines.",
-        "One JSON object a line, or text with colours on a terminal (not with `NO_COLOR` or `TERM=dumb`).",
+        "The log format: human-readable text, or one JSON object per line.",
+        "Text is coloured on a terminal, unless `NO_COLOR` or `TERM=dumb` is set.",
     )
 
 

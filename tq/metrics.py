@@ -79,7 +79,9 @@ def render(
             parts += [line for family in families(stats) for line in family.lines]
     parts += _problems(problems).lines
     if may_fail is not None:
-        parts += Gauge("tq_nodes_may_fail", "So many nodes may fail now, and the rest accepts work", may_fail).lines
+        parts += Gauge(
+            "tq_nodes_may_fail", "Number of further node failures that the cluster tolerates", may_fail
+        ).lines
     yield
     return "".join(parts).encode("utf-8")
 
@@ -87,7 +89,7 @@ def render(
 def _problems(counts: Mapping[str, int]) -> Gauge:
     found = Gauge(
         "tq_problems",
-        "What somebody should look after, as in tq doctor; the leader alone knows the workers",
+        "Problems that tq doctor reports. Only the leader reports problems with workers",
         labels=["code"],
     )
     for code, count in counts.items():
@@ -96,7 +98,7 @@ def _problems(counts: Mapping[str, int]) -> Gauge:
 
 
 def _events(rows: Sequence[Any]) -> Iterable[Gauge]:
-    total = Counter("tq_tasks", "Changes of state, by queue and event", labels=["queue", "event"])
+    total = Counter("tq_tasks", "Task state changes, by queue and event", labels=["queue", "event"])
     for queue, event, count in rows:
         total.add([queue, event], count)
     yield total
@@ -105,10 +107,10 @@ def _events(rows: Sequence[Any]) -> Iterable[Gauge]:
 def _queues(queues: Sequence[Any]) -> Iterable[Gauge]:
     pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
-    scheduled = Gauge("tq_tasks_scheduled", "Tasks that wait for their time", labels=["queue"])
+    scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
     oldest = Gauge("tq_queue_oldest_ready_seconds", "Age of the task that has been ready longest", labels=["queue"])
-    paused = Gauge("tq_queue_paused", "1 while nothing is granted from it", labels=["queue"])
-    bound = Gauge("tq_queue_max_length", "Tasks that may wait in it, where that is bounded", labels=["queue"])
+    paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
+    bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
     for queue in queues:
         name = queue["name"]
         for band, count in queue["pending"].items():
@@ -124,51 +126,57 @@ def _queues(queues: Sequence[Any]) -> Iterable[Gauge]:
 
 
 def _losses(stats: dict[str, Any]) -> Iterable[Gauge]:
-    yield Counter("tq_leases_expired", "Leases that ran out", stats["leases_expired"])
-    yield Counter("tq_stale_results", "Outcomes refused for their fence", stats["stale_results"])
+    yield Counter("tq_leases_expired", "Leases that expired", stats["leases_expired"])
+    yield Counter("tq_stale_results", "Outcomes rejected because of a stale fencing token", stats["stale_results"])
 
 
 def _node(stats: dict[str, Any]) -> Iterable[Gauge]:
     raft, applier, store, proposer = stats["raft"], stats["applier"], stats["store"], stats["proposer"]
-    names = Gauge("tq_names", "Names of queues and of types in use; at most 65,536 of each", labels=["kind"])
+    names = Gauge("tq_names", "Queue names or task type names in use. The limit is 65,536 of each", labels=["kind"])
     for kind, count in stats["names"].items():
         names.add([kind], count)
     yield names
     yield Gauge("tq_workers", "Worker sessions", stats["workers"])
-    yield Gauge("tq_connections", "Connections of clients and workers", stats["connections"])
-    yield Gauge("tq_claims_parked", "Claims that wait for a task", stats["claims_parked"])
+    yield Gauge("tq_connections", "Open client and worker connections", stats["connections"])
+    yield Gauge("tq_claims_parked", "Claim requests that are waiting for a task", stats["claims_parked"])
     yield Counter("tq_requests", "Requests received", stats["requests"])
-    yield Gauge("tq_raft_term", "Current term", raft["term"])
-    yield Gauge("tq_raft_is_leader", "1 on the leader", int(raft["role"] == "LEADER"))
-    yield Gauge("tq_raft_commit_index", "Highest committed index", raft["commit_index"])
-    yield Gauge("tq_raft_applied_index", "Highest applied index", applier["applied_index"])
+    yield Gauge("tq_raft_term", "Current Raft term", raft["term"])
+    yield Gauge("tq_raft_is_leader", "1 if this node is the leader", int(raft["role"] == "LEADER"))
+    yield Gauge("tq_raft_commit_index", "Highest committed log index", raft["commit_index"])
+    yield Gauge("tq_raft_applied_index", "Highest applied log index", applier["applied_index"])
     yield Gauge(
-        "tq_raft_checkpointed_index", "Highest index durable in the store", applier["checkpointed_index"]
+        "tq_raft_checkpointed_index", "Highest log index that the store has synced to disk", applier["checkpointed_index"]
     )  # fmt: skip
-    yield Gauge("tq_raft_fsync_seconds", "p99 of the last journal syncs", raft["sync_p99_ms"] / 1000)
+    yield Gauge("tq_raft_fsync_seconds", "p99 duration of recent journal syncs", raft["sync_p99_ms"] / 1000)
     yield Gauge(
-        "tq_checkpoint_seconds", "Time of the last checkpoint", applier["checkpoint_last_ms"] / 1000
+        "tq_checkpoint_seconds", "Duration of the last store checkpoint", applier["checkpoint_last_ms"] / 1000
     )  # fmt: skip
     yield Counter("tq_log_entries", "Log entries proposed by this node", proposer["entries"])
-    yield Counter("tq_log_commands", "Commands in them", proposer["commands"])
-    yield Counter("tq_requests_refused", "Refused for lack of room", proposer["refused"])
+    yield Counter("tq_log_commands", "Commands in the log entries proposed by this node", proposer["commands"])
+    yield Counter(
+        "tq_requests_refused",
+        "Requests rejected because too many commands were waiting for the log",
+        proposer["refused"],
+    )
     yield Gauge("tq_journal_bytes", "Size of the journal", raft["journal_bytes"])
-    yield Gauge("tq_store_used_bytes", "Pages in use in the store", store["used_bytes"])
-    yield Gauge("tq_disk_free_bytes", "Free disk under the data folder", stats["disk_free_bytes"])
-    yield Gauge("tq_disk_is_low", "1 while submissions are refused", int(stats["disk_is_low"]))
+    yield Gauge("tq_store_used_bytes", "Size of the store pages in use", store["used_bytes"])
+    yield Gauge("tq_disk_free_bytes", "Free space on the data directory's file system", stats["disk_free_bytes"])
+    yield Gauge("tq_disk_is_low", "1 if free disk space is too low to accept submissions", int(stats["disk_is_low"]))
 
 
 def _doors(stats: dict[str, Any]) -> Iterable[Gauge]:
     told = stats["doors"]
     yield Gauge(
-        "tq_clients_overheard", "1 while clients of other machines come in plain text", int(told.get("is_overheard", 0))
+        "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(told.get("is_overheard", 0))
     )  # fmt: skip
     keys = stats["keys"]
-    yield Gauge("tq_keys_required", "1 where clients and workers need a key", keys["required"])
-    yield Gauge("tq_clients_without_key", "Clients and workers that have shown none", keys["without"])
-    yield Gauge("tq_keys_ending", "Keys in use that end within 14 days", keys["ending"])
+    yield Gauge("tq_keys_required", "1 if clients and workers need an API key", keys["required"])
+    yield Gauge("tq_clients_without_key", "Clients and workers connected without an API key", keys["without"])
+    yield Gauge("tq_keys_ending", "API keys in use that expire within 14 days", keys["ending"])
     ends = Gauge(
-        "tq_certificate_ends_timestamp_seconds", "When a certificate ends, by its key in [tls]", labels=["key"]
+        "tq_certificate_ends_timestamp_seconds",
+        "Certificate expiry as a Unix timestamp, by setting in [tls]",
+        labels=["key"],
     )
     for key, ends_s in told.get("certificate_ends_s", {}).items():
         ends.add([key], ends_s)
@@ -177,8 +185,8 @@ def _doors(stats: dict[str, Any]) -> Iterable[Gauge]:
 
 def _times(stats: dict[str, Any]) -> Iterable[Gauge]:
     for name, text in (
-        ("submit", "From a submission read to its answer"),
-        ("claim_wait", "From a claim to its answer, where tasks were granted"),
+        ("submit", "Time from reading a submission to responding"),
+        ("claim_wait", "Time from a claim to its response, for claims that received tasks"),
     ):
         yield Histogram(f"tq_{name}_seconds", text, stats[f"{name}_seconds"])
 
@@ -188,21 +196,23 @@ def _peers(stats: dict[str, Any]) -> Iterable[Gauge]:
         "tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"]
     )  # fmt: skip
     yield Gauge(
-        "tq_clock_offset_seconds", "This node's wall clock less the median of all", stats["clock_offset_ms"] / 1000
+        "tq_clock_offset_seconds", "This node's wall clock minus the median of all nodes' clocks", stats["clock_offset_ms"] / 1000
     )  # fmt: skip
     yield Gauge(
-        "tq_clock_is_wrong", "1 while this node should not lead for it", int(stats["clock"] == "far")
+        "tq_clock_is_wrong", "1 if this node's clock is too far off for it to be the leader", int(stats["clock"] == "far")
     )  # fmt: skip
     relayed = Gauge(
-        "tq_relayed_connections", "Clients of this node at the leader; of other nodes here", labels=["direction"]
+        "tq_relayed_connections", "Client connections relayed to the leader (outgoing) or from other nodes (incoming)", labels=["direction"]
     )  # fmt: skip
     for direction, count in stats["relay"].items():
         relayed.add([direction], count)
     yield relayed
-    reachable = Gauge("tq_raft_peer_reachable", "1 if messages can be sent to it", labels=["peer"])
-    waiting = Gauge("tq_raft_peer_waiting_bytes", "Queued for a peer, not yet sent", labels=["peer"])
-    dropped = Counter("tq_raft_peer_dropped", "Messages dropped for want of room", labels=["peer"])
-    refused = Gauge("tq_raft_peer_refused", "1 while a node is refused here", labels=["peer"])
+    reachable = Gauge("tq_raft_peer_reachable", "1 if this node can send messages to the peer", labels=["peer"])
+    waiting = Gauge("tq_raft_peer_waiting_bytes", "Bytes queued for the peer and not yet sent", labels=["peer"])
+    dropped = Counter(
+        "tq_raft_peer_dropped", "Messages to the peer dropped because the send queue was full", labels=["peer"]
+    )
+    refused = Gauge("tq_raft_peer_refused", "1 if this node is rejecting the peer's connections", labels=["peer"])
     for peer, told in stats["peers"].items():
         refused.add([peer], int(told["refused"] is not None))
         if "reachable" in told:  # else it is no member

@@ -29,18 +29,18 @@ def row(section: str, name: str) -> list[str]:
 @pytest.mark.parametrize(
     ("section", "name", "says"),
     [
-        ("node", "id", ['`"n1"`', "text, 1 – 128 characters"]),
+        ("node", "id", ['`"n1"`', "string, 1 – 128 characters"]),
         ("node", "listen", ['`"127.0.0.1:7379"`', "`host:port`"]),
         ("node", "peer_listen", ['`"127.0.0.1:7380"`', "`host:port`"]),
-        ("node", "data_dir", ['`"tq-data"`', "a folder"]),
+        ("node", "data_dir", ['`"tq-data"`', "directory"]),
         ("cluster", "peers", ["none", "1, 3, 5 or 7 nodes"]),
-        ("cluster", "secret_file", ["none", "a file"]),
-        ("leases", "lease_ms", ["30,000 (30s)", "whole number, 200 – 86,400,000"]),
-        ("leases", "crashes_max", ["3", "whole number, 1 – 1,000"]),
-        ("retention", "dead_keep_ms", ["2,592,000,000 (30d)", "whole number, 0 – 316,224,000,000"]),
-        ("storage", "checkpoint_ms", ["100", "whole number, 10 – 10,000"]),
+        ("cluster", "secret_file", ["none", "file"]),
+        ("leases", "lease_ms", ["30,000 (30s)", "integer, 200 – 86,400,000"]),
+        ("leases", "crashes_max", ["3", "integer, 1 – 1,000"]),
+        ("retention", "dead_keep_ms", ["2,592,000,000 (30d)", "integer, 0 – 316,224,000,000"]),
+        ("storage", "checkpoint_ms", ["100", "integer, 10 – 10,000"]),
         ("storage", "sync", ['`"auto"`', '`"inline"`, `"thread"`, `"auto"`']),
-        ("limits", "disk_free_min_bytes", ["536,870,912 (512 MiB)", "whole number, 0 – 1,152,921,504,606,846,976"]),
+        ("limits", "disk_free_min_bytes", ["536,870,912 (512 MiB)", "integer, 0 – 1,152,921,504,606,846,976"]),
     ],
 )  # fmt: skip
 def test_a_row(section: str, name: str, says: list[str]) -> None:
