@@ -115,6 +115,8 @@ class TaskHandle(Shared, Generic[T]):
     def status(self) -> TaskInfo:
         """Fetch the task's current state, attempts, progress and other details as a ``TaskInfo``.
 
+        A ``WorkflowHandle`` returns the details of the workflow's last task, and a ``GroupHandle`` those of the group.
+
         Raises:
             NotFound: The task is unknown or no longer retained.
         """
@@ -156,6 +158,8 @@ class TaskHandle(Shared, Generic[T]):
 
     def explain(self) -> Explanation:
         """Return an ``Explanation`` of the task's current state, such as why it has not started.
+
+        A ``WorkflowHandle`` explains the workflow's last task, and a ``GroupHandle`` explains the group.
 
         Raises:
             NotFound: The task is unknown or no longer retained.

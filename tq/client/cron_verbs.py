@@ -149,7 +149,8 @@ class CronVerbs(Asking):
         Args:
             limit: The maximum number of schedules. By default, there is no limit.
             after: Return only schedules whose names sort after this one. Use it for paging.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         after, most, found = text("after", after), None if limit is None else whole("limit", limit, 1), list[CronInfo]()
@@ -172,7 +173,8 @@ class CronVerbs(Asking):
 
         Args:
             name: The schedule's name.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:

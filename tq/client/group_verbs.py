@@ -84,7 +84,7 @@ class GroupInfo:
         reason: Why the group is dead: ``members`` if some members did not complete, or ``abandoned`` if it was left
             open.
         total: How many members have been added, excluding intermediate steps.
-        failed: How many members finished without completing.
+        failed: How many members finished unsuccessfully.
         members: The number of members in each state. ``unneeded`` counts skipped members that are not failures.
         is_open: Whether members can still be added.
         group: The ID of the enclosing group, or None.
@@ -131,14 +131,15 @@ class GroupVerbs(Submits):
     ) -> Verb[GroupsSubmitted]:
         """Atomically submit tasks together with the groups that contain them.
 
-        One call accepts at most 1,000 tasks. To build a larger group, create it with ``open_for``, add members in
-        further calls, and omit ``open_for`` in the last call to close it. Each call is safe to repeat.
+        One call accepts at most 1,000 tasks. To build a larger group, split its members over several calls. Set
+        ``GroupSpec.open_for`` in every call except the last, which closes the group. Each call is safe to repeat.
 
         Args:
             specs: The tasks to submit. Each group member needs an explicit ``id``.
             groups: The groups to create or extend. At least one is required.
-            by: The running task that is adding members, as a ``Grant`` or an ``(id, fence)`` tuple. It can add members
-                to its own group even if the group is closed. A ``GroupSpec`` with that task's ID refers to that group.
+            by: The running task that makes this call, as a ``Grant`` or an ``(id, fence)`` tuple. A running task can
+                add members to the group that it belongs to, even if that group is closed. To do so, you can use the
+                task's ID in place of the group's ID in the ``GroupSpec``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
@@ -197,7 +198,8 @@ class GroupVerbs(Submits):
 
         Args:
             id: The group ID.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
@@ -222,15 +224,18 @@ class GroupVerbs(Submits):
     ) -> Verb[Page]:
         """Return one page of a group's members, in submission order.
 
-        Intermediate members, whose results are not part of the group's result, have ``step`` set. Nested groups have
-        ``members`` set.
+        Each member is a ``TaskInfo``. Its ``step`` attribute is true if the member's result is not part of the group's
+        result, as for all but the last task of a chain. Its ``members`` attribute is None unless the member is itself
+        a group.
 
         Args:
             id: The group ID.
-            parts: The optional data to include, as the sum of 1 (payload), 2 (result) and 4 (history). Defaults to 2.
+            parts: A bit mask of the optional data to include: 1 for the payload, 2 for the result and 4 for the
+                history. Defaults to 2, which includes only the result.
             limit: The maximum page size, from 1 to 1,000. Defaults to 100. A page of large members can be shorter.
             cursor: The ``cursor`` of the previous page. Omit it for the first page.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:

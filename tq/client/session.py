@@ -286,7 +286,9 @@ class SessionVerbs:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if a newer checkpoint
+            is already stored. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         # Rises over the sessions of a worker, too, as far as its clock does.
         self._checkpoints = max(self._checkpoints + 1, self._asking.clock.wall_ms())
@@ -419,7 +421,9 @@ class SessionVerbs:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         return self.report_many(
             [
@@ -446,7 +450,9 @@ class SessionVerbs:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         return self.report_many(
             [
@@ -464,7 +470,9 @@ class SessionVerbs:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         return self.report_many([released(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
 
@@ -472,11 +480,13 @@ class SessionVerbs:
         """Postpone several tasks without counting the attempts.
 
         Args:
-            tasks: ``(task, seconds)`` pairs.
+            tasks: ``(task, seconds)`` pairs, where ``seconds`` is the delay before the task may run again.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         return self.report_many(
             [snoozed(task, seconds) for task, seconds in pairs("tasks", tasks, "a list of (task, seconds)")],
@@ -491,7 +501,9 @@ class SessionVerbs:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         return self.report_many([cancelled(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
 
@@ -504,7 +516,9 @@ class SessionVerbs:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One entry per task, in order: ``"applied"``, ``"already"`` or a ``StaleFence`` error, which is not raised.
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
         """
         said: list[Said] = []
         at = 0

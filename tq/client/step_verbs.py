@@ -85,7 +85,8 @@ class StepVerbs(Asking):
         Args:
             id: The task ID.
             cursor: The ``cursor`` of the previous page. Omit it for the first page.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:

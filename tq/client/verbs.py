@@ -81,9 +81,10 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
 
         Args:
             id: The task ID.
-            parts: The optional data to include, as the sum of 1 (payload), 2 (result) and 4 (history). Defaults to all
-                three.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            parts: A bit mask of the optional data to include: 1 for the payload, 2 for the result and 4 for the
+                history. Defaults to 7, which includes all three.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
@@ -141,7 +142,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         Args:
             id: The task or group ID.
             timeout: The maximum number of seconds to wait. By default, there is no limit.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
 
         Returns:
             The finished task with its result and history, but without its payload.
@@ -406,7 +408,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             oldest_first: List the oldest tasks first. By default, the newest come first.
             arguments: Fill in ``TaskInfo.arguments`` with the start of each task's arguments, if the broker supports
                 it.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
             timeout: Seconds to spend on this page. Defaults to the client's ``timeout``. When the time is nearly up,
                 the call returns a short page with a cursor.
@@ -451,7 +454,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         """Return the task counts and settings of every queue that has tasks or settings.
 
         Args:
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         reply = yield from self.ask(lambda rid: m.Queues(rid, self.seen(min_index)), m.QueuesReply, timeout)
@@ -651,7 +655,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             backup: The ``backup`` ID from an earlier chunk, or None to start a new backup. All chunks must be read from
                 the same broker node.
             offset: The byte offset to read from.
-            min_index: Return data at least as recent as this log index. Reads always cover the client's ``last_index``.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:

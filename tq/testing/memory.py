@@ -36,7 +36,10 @@ class MemoryBroker(Simulation):
 
 
 class Inline(Simulation):
-    """An in-memory broker that runs each task when it is submitted. ``with inline(app) as broker`` binds it."""
+    """An in-memory broker for tests that runs each task as soon as the task is submitted.
+
+    To get an instance, use ``with inline(app) as broker``. Inside the block, ``app`` submits its tasks to this broker.
+    """
 
     _reports = 0  # that were looked at
 

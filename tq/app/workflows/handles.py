@@ -63,6 +63,8 @@ class WorkflowHandle(TaskHandle[R]):
     def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks, including its ``on_failure`` tasks.
 
+        If the workflow is a group or ends in one, "the last task" below means that group.
+
         Args:
             wait: How many seconds to wait for the last task to reach a final state. By default, the call does not wait.
             grace: How many seconds a running task has to stop before its lease is revoked. Defaults to 10.
@@ -93,7 +95,7 @@ class WorkflowHandle(TaskHandle[R]):
             delay: How many seconds to wait before the first retried task may start.
 
         Returns:
-            The new state of the workflow's last task.
+            The new state of the workflow's last task, or of the group if the workflow is a group or ends in one.
 
         Raises:
             InvalidState: The workflow has no task that can be retried.
@@ -123,6 +125,8 @@ class WorkflowHandle(TaskHandle[R]):
 
     def result(self, timeout: float | None = None) -> R:
         """Wait for the workflow to finish, and return the result of its last task.
+
+        For a group, the result is the list of its members' results. See ``GroupHandle.results``.
 
         If an earlier task did not complete, this method raises that task's error. ``TaskHandle.result`` lists the
         exceptions.
@@ -245,7 +249,9 @@ class GroupHandle(WorkflowHandle[list[T]]):
         return info
 
     def retry_failed(self, *, delay: float = 0) -> str:
-        """Retry the members that finished without completing, and restore the tasks that were skipped as a result.
+        """Retry the members that finished unsuccessfully, such as dead or cancelled tasks.
+
+        Tasks that were skipped because of those members wait for their dependencies again.
 
         Args:
             delay: How many seconds to wait before the members may start.

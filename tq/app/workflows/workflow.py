@@ -105,12 +105,13 @@ class Workflow(Generic[R_co]):
     def then(self, step: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Return a workflow that runs another task after this workflow completes.
 
-        The previous result is passed to the first parameter that is not given by keyword. Positional arguments fill the
-        parameters after it.
+        The next task receives this workflow's result as its first argument, followed by ``args``. For example,
+        ``add.task(2, 2).then(add, 5)`` runs ``add(2, 2)`` and then ``add(4, 5)``. If you pass the first parameter by
+        keyword, the result goes to the first parameter that you did not pass by keyword.
 
         Args:
-            step: The task to run next. It can also be a prepared call (``task.task(...)``) or a group, which does not
-                receive the previous result.
+            step: The task to run next. You can also pass a group or a call that already has all its arguments, such as
+                ``add.task(1, 2)``. Neither of these receives the previous result.
             *args: The task's other positional arguments.
             **kwargs: The task's other keyword arguments. The special keyword ``result_to`` names the parameter that
                 receives the previous result.
@@ -285,7 +286,7 @@ class Workflow(Generic[R_co]):
 
     @property
     def name(self) -> str:
-        """The name of the task or group that produces the workflow's result."""
+        """The name of the workflow's last task, or the group's name if the workflow is a group or ends in one."""
         return self.nodes[self.last].name
 
     @property
