@@ -1,4 +1,4 @@
-# From a bare machine with Python (3.11 or newer) and make: every target makes its own environment in .venv first.
+# You need only Python 3.11 or newer and make. Each target creates the virtual environment that it needs in .venv.
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -26,10 +26,10 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide release clean
 
-help:  ## what can be made
+help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-install: $(INSTALLED)  ## the environment in .venv, with tq and its tools
+install: $(INSTALLED)  ## create .venv, and install tq and the development tools
 
 $(INSTALLED): pyproject.toml
 	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
@@ -37,13 +37,13 @@ $(INSTALLED): pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	@touch $@
 
-demo: $(INSTALLED)  ## index the standard library while a worker and the leader of three brokers are killed
+demo: $(INSTALLED)  ## index the standard library on three brokers while a worker and the leader are killed
 	$(BIN)/python -m cluster.demo
 
-cluster: $(INSTALLED)  ## three nodes with their logs, until Ctrl-C; data below data/ [LINKS=1: they can be cut off]
+cluster: $(INSTALLED)  ## run three nodes until Ctrl-C, with their data in data/ [LINKS=1 lets you partition them]
 	@$(BIN)/python -m cluster.up $(if $(LINKS),--links)
 
-cluster-up: $(INSTALLED)  ## the same in the background; returns when a leader is elected
+cluster-up: $(INSTALLED)  ## start three nodes in the background, and wait until they elect a leader
 	@$(BIN)/python -m cluster.up --background $(if $(LINKS),--links)
 
 cluster-down: $(INSTALLED)  ## stop the three nodes
@@ -60,16 +60,16 @@ test-slow: $(INSTALLED)  ## run all other tests: simulations, models, upgrades a
 
 test-all: test test-slow  ## run every test
 
-check: $(INSTALLED)  ## types, lint, format
+check: $(INSTALLED)  ## check types, lint rules and formatting
 	$(BIN)/python -m mypy
 	$(BIN)/python -m ruff check .
 	$(BIN)/python -m ruff format --check .
 
-format: $(INSTALLED)  ## format the code and mend what the linter can
+format: $(INSTALLED)  ## format the code and apply the linter's automatic fixes
 	$(BIN)/python -m ruff check --fix .
 	$(BIN)/python -m ruff format .
 
-pages: $(INSTALLED)  ## write anew what is made from the code: references in docs/, tq.proto
+pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
 	$(BIN)/python -m tq.cli.reference docs/cli.md docs/configuration.md
 	$(BIN)/python -m tests.unit.protocol.vectors
 	$(BIN)/python -m tests.unit.web.protoset
@@ -83,41 +83,41 @@ $(DOCS)/.installed: docs/site/requirements.txt
 	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
-bench: $(INSTALLED)  ## measure, and write docs/performance.md [NODES=3]
+bench: $(INSTALLED)  ## run the benchmarks and update docs/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
 
-bench-peers:  ## measure tq beside others, and write docs/performance.md [PART=tasks or steps]; needs redis-server, rabbitmq-server, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=tasks or steps]; needs redis-server, rabbitmq-server, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/peers/requirements.txt
 	npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64
 	$(PEERS)/bin/python -m tests.peers $(PART) --output docs/performance.md
 
-torture: $(INSTALLED)  ## kill, stop and cut off real brokers and workers for MINUTES=10, and judge what they did [NODES=3] [HOSTS=1] [SEED=n]
+torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
 	$(BIN)/python -m tests.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \
 		$(if $(HOSTS),--hosts)
 
-sim: $(INSTALLED)  ## simulated stories for MINUTES=10, new seeds [SEED=first] [RUNS=seeds, instead of minutes] [KIND=cluster]
+sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUNS=count] [SEED=first] [KIND=cluster]
 	$(BIN)/python -m tests.sim --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
 		$(addprefix --kind ,$(KIND))
 
-soak: $(INSTALLED)  ## a steady load for MINUTES=10, and what creeps up meanwhile [NODES=3] [RATE=tasks a second]
+soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MINUTES=10] [NODES=3] [RATE=tasks per second]
 	$(BIN)/python -m tests.soak --nodes $(NODES) --minutes $(MINUTES) $(if $(RATE),--rate $(RATE))
 
-mutants: $(INSTALLED)  ## plant bugs in a copy of the code for MINUTES=10, and show what catches each
+mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10]
 	$(BIN)/python -m tests.mutants --minutes $(MINUTES)
 
-powerloss: $(INSTALLED)  ## rebuild the disk as of each sync of a real store, and start from each
+powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, and check recovery
 	$(BIN)/python -m tests.powerloss
 
-containers: $(INSTALLED)  ## build the image, run what deploy/ has in containers, and kill some; as root [BASE=an image with Python]
+containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
 	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v tests/deploy/test_composition.py tests/deploy/test_one_machine.py tests/deploy/test_three_machines.py
 
-celery-guide: $(INSTALLED)  ## what Celery's user guide promises, on tq and on Redis side by side; needs redis-server
+celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both tq and Redis; needs redis-server
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/celery_guide/requirements.txt
 	TQ_CELERY_GUIDE=1 $(BIN)/python -m pytest tests/celery_guide
 
-release: $(INSTALLED)  ## build what others install into dist/, and try it with each Python that is there
+release: $(INSTALLED)  ## build the packages in dist/, and test them with each installed Python version
 	$(BIN)/python -m tests.release
 
-clean:  ## remove the environment and what tools left behind
+clean:  ## remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,12 +1,13 @@
-# From the root of the repository: docker build -f deploy/Dockerfile -t tq .
-# To have it say its commit: --build-arg TQ_REVISION=$(git rev-parse HEAD)
-# A broker, unless told otherwise. For workers: FROM tq, HEALTHCHECK NONE (they have no port to ask), and COPY your code.
+# Build from the root of the repository: docker build -f deploy/Dockerfile -t tq .
+# To record the commit in the image, add --build-arg TQ_REVISION=$(git rev-parse HEAD)
+# The image runs a broker by default. For a worker image, start with FROM tq and COPY your code.
+# Also add HEALTHCHECK NONE, because workers do not serve the health endpoint.
 
 ARG BASE=docker.io/library/python:3.13-slim
 
 FROM ${BASE} AS build
 WORKDIR /src
-# What tq needs first: a change of tq alone does not install it again.
+# Install the dependencies first, so that this layer stays cached when only tq's code changes.
 COPY pyproject.toml README.md LICENSE ./
 COPY deploy/hatch_build.py deploy/
 RUN python3 -m venv /opt/tq && mkdir tq && touch tq/__init__.py && /opt/tq/bin/pip install --no-cache-dir '.[certs]'

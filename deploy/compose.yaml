@@ -1,5 +1,6 @@
 # docker compose -f deploy/compose.yaml up --detach
-# Three brokers, a worker with the samples of tq, the web UI, Prometheus and Grafana. Certificates and keys are made at the first start.
+# Runs three brokers, a worker with tq's sample tasks, the web UI, Prometheus and Grafana.
+# The certificates and API keys are created on the first start.
 
 name: tq
 
@@ -11,7 +12,7 @@ x-tq: &tq
 x-broker: &broker
   <<: *tq
   stop_grace_period: 30s
-  environment: &admin # for commands: docker compose exec broker2 tq cluster-status
+  environment: &admin # for CLI commands, such as: docker compose exec broker2 tq cluster-status
     TQ_BROKERS: broker1:7379,broker2:7379,broker3:7379
     TQ_CA_FILE: /etc/tq/ca.pem
     TQ_API_KEY_FILE: /etc/tq/broker1/admin.key
@@ -63,7 +64,7 @@ services:
   worker:
     <<: *tq
     command: [worker, tq.samples]
-    healthcheck: {disable: true} # the image's is for brokers
+    healthcheck: {disable: true} # the image's health check works only for brokers
     stop_grace_period: 40s
     environment:
       TQ_BROKERS: broker1:7379,broker2:7379,broker3:7379
@@ -72,7 +73,7 @@ services:
     volumes: ["keys:/etc/tq:ro"]
     depends_on: {keys: {condition: service_completed_successfully}}
 
-  # For browsers on this machine. It asks for a key, such as the one in /etc/tq/broker1/admin.key.
+  # The web UI is published only on this machine. Log in with an API key, such as the one in /etc/tq/broker1/admin.key.
   web:
     <<: *tq
     command: [web, --listen, "0.0.0.0:8080"]

@@ -1,4 +1,4 @@
-"""Writes into a wheel or a source archive which commit it is made from: ``tq/revision.py`` reads it."""
+"""Build hook that records the source commit in a wheel or source archive, for ``tq/revision.py`` to read."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Revision(BuildHookInterface):  # type: ignore[type-arg]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         self._folder = TemporaryDirectory()
         finder = Path(__file__).parents[1] / "tq" / "revision.py"
-        if version == "editable" or not finder.exists():  # a Dockerfile may install what tq needs before tq is there
+        if version == "editable" or not finder.exists():  # a Dockerfile may install the dependencies before tq
             return
         revision = os.environ.get("TQ_REVISION") or runpy.run_path(str(finder))["revision"]()
         if revision:

@@ -1,4 +1,4 @@
-"""What ``tq-client`` needs: a part of what stands in the ``pyproject.toml`` of tq, with the same bounds."""
+"""Metadata hook that gives ``tq-client`` a subset of tq's dependencies, with the same version constraints."""
 
 from __future__ import annotations
 

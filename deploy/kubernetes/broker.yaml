@@ -1,4 +1,4 @@
-# Three brokers, which may become five or seven. Their configuration, certificates and keys are the files of one secret:
+# Three brokers, which you can scale to five or seven. One Secret holds their configuration, certificates and keys:
 #   tq config init cluster --host=tq-{0..2}.tq --later=tq-{3..6}.tq
 #   kubectl create secret generic tq --from-file cluster/tq-0.tq
 # The brokers create a new cluster only while the ConfigMap tq-bootstrap exists. For the first start only:
@@ -17,7 +17,7 @@ kind: Service
 metadata: {name: tq, labels: {app: tq}}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # nodes find each other before there is a leader, and none is ready until then
+  publishNotReadyAddresses: true # no pod is ready until the nodes have found each other and elected a leader
   selector: {app: tq}
   ports:
     - {name: clients, port: 7379}
@@ -28,7 +28,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: tq}
 spec:
-  maxUnavailable: 1 # of three, the other two are a majority
+  maxUnavailable: 1 # two of three nodes are a quorum
   selector: {matchLabels: {app: tq}}
 ---
 apiVersion: apps/v1
@@ -38,12 +38,12 @@ spec:
   serviceName: tq
   # Change the number here: the next `kubectl apply` would undo `kubectl scale`. Run `tq cluster remove` before you lower it.
   replicas: 3
-  podManagementPolicy: Parallel # a cluster forms when all see each other; this cannot be changed later
+  podManagementPolicy: Parallel # all pods must be running to form the cluster; this field is immutable
   selector: {matchLabels: {app: tq}}
   template:
     metadata: {labels: {app: tq}}
     spec:
-      terminationGracePeriodSeconds: 60 # it hands over and answers what is in flight, for at most 15 s
+      terminationGracePeriodSeconds: 60 # a broker takes up to 15 s to transfer leadership and finish its requests
       securityContext:
         runAsNonRoot: true
         runAsUser: 7379
@@ -57,18 +57,18 @@ spec:
               labelSelector: {matchLabels: {app: tq}}
       containers:
         - name: broker
-          image: tq # yours, from deploy/Dockerfile
+          image: tq # replace with your image, built from deploy/Dockerfile
           envFrom: # the last source wins
             - configMapRef: {name: tq}
             - configMapRef: {name: tq-bootstrap, optional: true}
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: TQ_NODE__ID, value: $(POD).tq} # the secret says tq-0.tq to all of them
-            - {name: TQ_CLUSTER__JOIN, value: "true"} # a new pod is added to the cluster by itself
-            - {name: TQ_NODE__DATA_DIR, value: /var/lib/tq/data} # beside the lost+found of the disk
+            - {name: TQ_NODE__ID, value: $(POD).tq} # overrides tq-0.tq from the shared Secret
+            - {name: TQ_CLUSTER__JOIN, value: "true"} # new pods join the cluster automatically
+            - {name: TQ_NODE__DATA_DIR, value: /var/lib/tq/data} # the volume's root contains lost+found
             - {name: TQ_LOG__FORMAT, value: json}
-            # For commands: kubectl exec tq-0 -- tq cluster-status
+            # For CLI commands, such as: kubectl exec tq-0 -- tq cluster-status
             - {name: TQ_BROKERS, value: "tq-0.tq:7379,tq-1.tq:7379,tq-2.tq:7379"}
             - {name: TQ_CA_FILE, value: /etc/tq/ca.pem}
             - {name: TQ_API_KEY_FILE, value: /etc/tq/admin.key}
@@ -76,12 +76,12 @@ spec:
             - {name: clients, containerPort: 7379}
             - {name: peers, containerPort: 7380}
             - {name: metrics, containerPort: 9091}
-          livenessProbe: # whether its loop turns: a node without a leader is sound, and is not killed for it
+          livenessProbe: # checks only the event loop, so a node is not restarted just because it has no leader
             httpGet: {path: /health/live, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe: # whether it knows a leader and keeps up: a rolling update waits for that
+          readinessProbe: # a rolling update waits until the node has a leader and has caught up
             httpGet: {path: /health/ready, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5

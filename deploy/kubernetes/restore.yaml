@@ -1,4 +1,4 @@
-# For `tq restore` on the disk of tq-0, while no broker runs: docs/backup.md
+# A pod for running `tq restore` on the volume of tq-0 while all brokers are stopped. See docs/backup.md.
 apiVersion: v1
 kind: Pod
 metadata: {name: tq-restore, labels: {app: tq-restore}}
@@ -13,11 +13,11 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: restore
-      image: tq # as in broker.yaml
+      image: tq # the same image as in broker.yaml
       command: [sleep, infinity]
       env:
         - {name: TQ_NODE__ID, value: tq-0.tq}
-        - {name: TQ_NODE__DATA_DIR, value: /var/lib/tq/restored} # a new folder: the old data stay where they are
+        - {name: TQ_NODE__DATA_DIR, value: /var/lib/tq/restored} # a new directory, so the old data is kept
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

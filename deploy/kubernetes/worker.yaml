@@ -1,4 +1,4 @@
-# Workers of one app: as many as there is work for. They need no disk and no name, but a key of their own:
+# The workers for one app. Scale them with your load. They need no volume or stable name, but do need an API key:
 #   kubectl exec tq-0 -- tq keys create --name shop --role worker > worker.key
 #   kubectl create secret generic shop-worker --from-file cluster/ca.pem --from-file worker.key
 apiVersion: apps/v1
@@ -10,7 +10,7 @@ spec:
   template:
     metadata: {labels: {app: shop-worker}}
     spec:
-      terminationGracePeriodSeconds: 40 # above the 25 s of --drain, in which running tasks may end
+      terminationGracePeriodSeconds: 40 # must exceed --drain (25 s), the time that running tasks have to finish
       securityContext:
         runAsNonRoot: true
         runAsUser: 7379

@@ -6,7 +6,7 @@ rule_files:
   - rules.yml
 
 scrape_configs:
-  - job_name: tq # one job for each cluster: the rules and the dashboard tell clusters apart by it
+  - job_name: tq # use one job per cluster, because the rules and the dashboard identify clusters by job
     scheme: https
     tls_config: {ca_file: /etc/tq/ca.pem}
     authorization: {credentials_file: /etc/tq/prometheus.key} # tq keys create --name prometheus --role viewer

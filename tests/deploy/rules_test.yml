@@ -57,8 +57,8 @@ tests:
         exp_alerts:
           - exp_labels: {job: tq-shop, severity: page}
             exp_annotations:
-              summary: "tq-shop accepts no work: no node leads"
-              description: Bring back nodes with their disks until a majority runs. `tq cluster-status` says who is missing.
+              summary: "tq-shop has no leader and cannot accept tasks"
+              description: Restart nodes with their original disks until a majority is running. `tq cluster-status` lists the missing nodes.
 
   - name: a follower stands still while the others go on
     interval: 15s
@@ -148,8 +148,8 @@ tests:
         exp_alerts:
           - exp_labels: {job: tq, queue: mail, severity: warning}
             exp_annotations:
-              summary: Tasks in mail wait for 16m 0s
-              description: Too few workers, or none for a type. `tq explain ID` of a task that waits says which.
+              summary: Tasks in mail have been waiting for 16m 0s
+              description: There are too few workers, or none for a task type. Run `tq explain ID` on a pending task to find the cause.
 
   - name: tasks die, the first of a queue and further ones
     interval: 15s
