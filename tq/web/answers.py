@@ -120,9 +120,9 @@ PROBLEM: Final[Schema] = {
     "properties": {
         "title": {"type": "string"},
         "status": {"type": "integer"},
-        "detail": {"type": "string", "description": "What was wrong, and what to do next."},
-        "code": {"type": "string", "description": "Stable; the same as in Python and on the command line."},
-        "retryable": {"type": "boolean", "description": "The same request may succeed later."},
+        "detail": {"type": "string", "description": "What failed, and how to fix it."},
+        "code": {"type": "string", "description": "A stable error code, the same as in Python and the CLI."},
+        "retryable": {"type": "boolean", "description": "Whether the same request may succeed later."},
         "done": {"enum": ["no", "unknown"]},
         "facts": {"type": "object"},
     },
@@ -193,7 +193,7 @@ class Schemas:
     def _error(self) -> Schema:
         self.named["Refusal"] = {
             "type": "object",
-            "description": "Why one item of many was refused.",
+            "description": "The reason why an item in a batch was rejected.",
             "properties": {
                 "code": {"type": "string"}, "message": {"type": "string"}, "retryable": {"type": "boolean"}, "detail": {"type": "object"},
             },

@@ -25,7 +25,7 @@ class Workers:
 
 
 async def list_workers(context: RequestContext) -> Workers:
-    """The worker sessions that are open: what they take, and what they run."""
+    """List the open worker sessions, with the tasks that they accept and are running."""
     return Workers(await context.client.workers())
 
 
@@ -37,12 +37,12 @@ class Sessions:
 
 
 async def drain_worker(context: RequestContext, name: Annotated[str, Name()]) -> Sessions:
-    """Ask a worker, by its name or session, to finish what it runs and end."""
+    """Ask a worker, identified by its name or session ID, to finish its running tasks and exit."""
     return Sessions(await context.client.drain_worker(name))
 
 
 async def get_stats(context: RequestContext) -> Report:
-    """Counters and gauges of the node that answers."""
+    """Return the counters and gauges of the node that serves the request."""
     return await context.client.stats()
 
 
@@ -52,9 +52,9 @@ class Failures:
 
 
 async def list_failures(context: RequestContext) -> Failures:
-    """Tasks that failed alike, by error and place in the code, the most dead ones first.
+    """List failures grouped by error and code location, starting with the group that has the most dead tasks.
 
-    Its queue, type, error and place are the filter for a retry or purge of the group.
+    To retry or purge a group's tasks, use its ``queue``, ``type``, ``error`` and ``place`` as the filter.
     """
     return Failures(await context.client.failures())
 
@@ -62,12 +62,15 @@ async def list_failures(context: RequestContext) -> Failures:
 async def get_history(
     context: RequestContext, day: Annotated[bool, Flag()] = False, queue: Annotated[str | None, Name()] = None
 ) -> History:
-    """What happened in the last hour, or the last day: of all queues, or of one of the busiest."""
+    """Return task activity for the last hour or the last day.
+
+    The data covers all queues by default. History for a single ``queue`` is available only for the busiest queues.
+    """
     return await context.client.history(day=day, queue=queue)
 
 
 async def get_cluster(context: RequestContext) -> Report:
-    """Who leads, how far each node is, and how many more may be lost."""
+    """Return the leader, each node's replication progress and the number of node failures the cluster tolerates."""
     return await context.client.cluster_status()
 
 
@@ -79,7 +82,7 @@ class Problems:
 
 
 async def list_problems(context: RequestContext) -> Problems:
-    """What somebody should look after, the worst first. Empty: all is well."""
+    """List the problems that need attention, most severe first. The list is empty if none were found."""
     return Problems((await look(context)).problems)
 
 
@@ -89,7 +92,7 @@ class Leader:
 
 
 async def transfer_leadership(context: RequestContext, to: Annotated[str | None, Name()] = None) -> Leader:
-    """Let another node lead: this one, or the one that has most."""
+    """Transfer leadership to the node ``to``, or by default to the most up-to-date follower."""
     return Leader(await context.client.transfer_leadership(to))
 
 
@@ -105,7 +108,7 @@ KEY: Final = Line(limits.KEY_CHARS_MAX)
 
 
 async def list_keys(context: RequestContext) -> Keys:
-    """All keys, the oldest first; those that ended, too, as long as they are remembered."""
+    """List all API keys, oldest first, including expired and revoked keys that are still retained."""
     return Keys(await context.client.list_keys())
 
 
@@ -118,19 +121,19 @@ async def create_key(
     queues: Annotated[list[str] | None, Many(Name(), 0, limits.KEY_QUEUES_MAX)] = None,
     **more: Annotated[Any, kinds_of(documents.KEY)],
 ) -> KeyInfo:
-    """Make a key. Its text is in the answer, and nobody can look it up again."""
+    """Create an API key. The response contains the secret, which cannot be retrieved later."""
     return await context.client.create_key(name, role, queues=queues or (), **more)
 
 
 async def revoke_key(context: RequestContext, key: Annotated[str, KEY]) -> KeyInfo:
-    """End a key now, by its name or id."""
+    """Revoke an API key immediately, by its name or ID."""
     return await context.client.revoke_key(key)
 
 
 async def rotate_key(
     context: RequestContext, key: Annotated[str, KEY], keep: Annotated[float, Number()] = KEEP_DEFAULT
 ) -> KeyInfo:
-    """Give a key another secret. ``keep``: seconds for which the old one stays good."""
+    """Give an API key a new secret. The old secret stays valid for ``keep`` seconds."""
     return await context.client.rotate_key(key, keep=keep)
 
 
@@ -146,5 +149,5 @@ async def list_audit(
     since: Annotated[float | None, MOMENT] = None,
     limit: Annotated[int, Whole(1, limits.AUDIT_PAGE_MAX)] = 100,
 ) -> Audit:
-    """Who changed what, the newest first."""
+    """List the audit log entries, newest first."""
     return Audit(await context.client.audit(by=by, what=what, since=since, limit=limit))

@@ -27,7 +27,7 @@ class Crons:
 
 
 async def list_crons(context: RequestContext) -> Crons:
-    """All schedules, by name, with their next and last runs."""
+    """List all schedules by name, with their next and last runs."""
     return Crons(await context.client.crons())
 
 
@@ -46,7 +46,7 @@ async def screen(context: RequestContext, name: str, after: str) -> dict[str, An
 
 
 async def get_cron(context: RequestContext, name: CronName) -> CronInfo:
-    """One schedule."""
+    """Return a schedule."""
     return await context.client.get_cron(name)
 
 
@@ -58,27 +58,30 @@ async def set_cron(
     tz: Annotated[str, Line()] = "UTC",
     **when: Annotated[Any, WHEN],
 ) -> CronInfo:
-    """Submit ``task`` by time, as ``0 3 * * *`` or ``@every 90s``. A schedule of this name is changed."""
+    """Create or update a schedule that submits ``task`` periodically.
+
+    Examples of schedule expressions are ``0 3 * * *`` and ``@every 90s``.
+    """
     return await context.client.set_cron_spec(CronSpec(name, expression, task, tz, **when))
 
 
 async def remove_cron(context: RequestContext, name: CronName) -> None:
-    """End a schedule. Its tasks stay."""
+    """Delete a schedule. Tasks that it has already submitted are not affected."""
     await context.client.remove_cron(name)
 
 
 async def run_cron(context: RequestContext, name: CronName) -> State:
-    """Submit its task now, whatever else runs."""
+    """Submit a schedule's task now, even if an earlier run has not finished."""
     return State(await context.client.run_cron(name), "pending")
 
 
 async def pause_cron(
     context: RequestContext, name: CronName, reason: Annotated[str | None, Name(500)] = None
 ) -> CronInfo:
-    """Do not run it until it is resumed, and make up for nothing then."""
+    """Pause a schedule. Runs missed while it is paused are skipped."""
     return await context.client.pause_cron(name, reason)
 
 
 async def resume_cron(context: RequestContext, name: CronName) -> CronInfo:
-    """Run it again from now on."""
+    """Resume a paused schedule."""
     return await context.client.resume_cron(name)

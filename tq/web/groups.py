@@ -13,8 +13,10 @@ from tq.web.tasks import Cursor, Id, Tasks, Wait, cursor_text, known_cursor, pla
 
 
 async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInfo:
-    """A group, and how many of its members are in which state. ``wait``: until it
-    has ended, so many seconds at most."""
+    """Return a group with the number of members in each state.
+
+    ``wait`` is the maximum number of seconds to wait for the group to finish.
+    """
     if wait:
         try:
             await (await context.patient()).wait(id, wait)
@@ -29,9 +31,10 @@ async def list_members(
     limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100,
     cursor: Cursor = None,
 ) -> Tasks:
-    """The members of a group in the order of their submission, with their results.
+    """List a group's members with their results, in submission order.
 
-    ``step``: it has no part in the group's result. One that is a group itself has ``members``.
+    ``step`` is true if a member's result is not part of the group's result. ``members`` is set if the member is itself
+    a group.
     """
     with known_cursor(cursor):
         page = await context.client.group_members(id, limit=limit, cursor=place(cursor))

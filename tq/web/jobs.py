@@ -30,10 +30,11 @@ async def cancel_tasks(
     grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000,
     dry_run: Dry = False,
 ) -> Job | DryRun:
-    """Cancel all live tasks of a filter, the newest first.
+    """Cancel all unfinished tasks that match a filter, newest first.
 
-    This and ``retry`` and ``purge`` begin a job, and answer how far it is after a second at most; ``/jobs/{id}`` tells
-    the rest. ``dry_run`` counts instead. Give its ``as_of`` to the job, and that leaves alone what came later.
+    Like ``retry`` and ``purge``, this request starts a bulk operation and returns its progress within a second. Use
+    ``/jobs/{id}`` to follow the operation after that. ``dry_run`` only counts the matching tasks. To exclude tasks that
+    arrive after a dry run, pass the ``as_of`` value from its response.
     """
     if dry_run:
         return await context.client.dry_run("cancel", limit=limit, **filter)
@@ -48,7 +49,7 @@ async def retry_tasks(
     delay: Seconds = 0,
     dry_run: Dry = False,
 ) -> Job | DryRun:
-    """Run all dead, cancelled, expired and skipped tasks of a filter again, as a job."""
+    """Start a bulk operation that retries all dead, cancelled, expired and skipped tasks that match a filter."""
     if dry_run:
         return await context.client.dry_run("retry", limit=limit, **filter)
     return await _begun(context.client.retry_where, limit=limit, as_of=as_of, delay=delay, **filter)
@@ -57,7 +58,7 @@ async def retry_tasks(
 async def purge_tasks(
     context: RequestContext, filter: SomeFilter, limit: Most = None, as_of: AsOf = None, dry_run: Dry = False
 ) -> Job | DryRun:
-    """Delete all ended tasks of a filter, as a job."""
+    """Start a bulk operation that deletes all finished tasks that match a filter."""
     if dry_run:
         return await context.client.dry_run("purge", limit=limit, **filter)
     return await _begun(context.client.purge_where, limit=limit, as_of=as_of, **filter)
@@ -71,17 +72,20 @@ class Jobs:
 
 
 async def list_jobs(context: RequestContext, limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100) -> Jobs:
-    """Cancels, retries and purges by filter: those under way, then the latest that are over."""
+    """List the running bulk operations, followed by the most recently finished ones."""
     return Jobs(await context.client.jobs(limit=limit))
 
 
 async def get_job(context: RequestContext, id: Id) -> Job:
-    """How far a job is, or why it is over. ``id`` is its ``operation``."""
+    """Return a bulk operation's progress, or the reason why it ended.
+
+    ``id`` is the ``operation`` value from the response that started the operation.
+    """
     return await context.client.get_job(id)
 
 
 async def stop_job(context: RequestContext, id: Id) -> Job:
-    """Stop a job. What it has done stays."""
+    """Stop a bulk operation without undoing the changes that it has already made."""
     return await context.client.stop_job(id)
 
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document, out of the table of operations and the records that they return."""
+"""Generate the OpenAPI document from the table of operations and the records that they return."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def document(path_prefix: str = "") -> dict[str, Any]:
         "security": [{"key": []}, {}],
         "paths": paths,
         "components": {
-            "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A key of tq: tq_…"}},
+            "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A tq API key: tq_…"}},
             "schemas": {**schemas.named, "Failure": PROBLEM},
         },
     }
@@ -46,9 +46,9 @@ def document(path_prefix: str = "") -> dict[str, Any]:
 
 def _operation(operation: Operation, schemas: Schemas) -> dict[str, Any]:
     summary, _, more = (operation.call.__doc__ or "").strip().partition("\n\n")
-    words = [" ".join(more.split()), f"Needs the permission {_permissions(operation.needs)}."]
+    words = [" ".join(more.split()), f"Required permission: {_permissions(operation.needs)}."]
     if operation.command:
-        words.append(f"On the command line: `{operation.command}`.")
+        words.append(f"CLI equivalent: `{operation.command}`.")
     found: dict[str, Any] = {
         "operationId": operation.name,
         "summary": " ".join(summary.split()),
@@ -89,7 +89,7 @@ def _parameters(operation: Operation) -> list[dict[str, Any]]:
 
 
 KEY_CHARS_MAX: Final = 200
-"""Of the header: a batch adds the number of the item."""
+"""The maximum length of the ``Idempotency-Key`` header. It leaves room for the item number that a batch appends."""
 
 
 def _query(name: str, schema: Schema, *, is_list: bool = False, is_required: bool = False) -> dict[str, Any]:
@@ -98,7 +98,7 @@ def _query(name: str, schema: Schema, *, is_list: bool = False, is_required: boo
 
 
 def _with_name_in_query(described: dict[str, Any]) -> dict[str, Any]:
-    """For names with a slash, which proxies take apart."""
+    """Describe the variant that takes the name in the query, because proxies split names that contain a slash."""
     first, *others = described["parameters"]
     schema = {name: value for name, value in first["schema"].items() if name != "not"}
     return {
@@ -111,18 +111,20 @@ def _with_name_in_query(described: dict[str, Any]) -> dict[str, Any]:
 def _responses(operation: Operation, schemas: Schemas) -> dict[str, Any]:
     answer = get_type_hints(operation.call)["return"]
     if answer is type(None):
-        return {"204": {"description": "Done."}, "default": FAILURE}
+        return {"204": {"description": "Success."}, "default": FAILURE}
     if answer is Bytes:
         content: dict[str, Any] = {"*/*": {}}
     elif answer in (Events, Parts):
         content = {STREAM_TYPE: {"schema": {"type": "string"}}}
     else:
         content = {JSON_TYPE: {"schema": schemas.of(answer)}}
-    found: dict[str, Any] = {str(status): {"description": "Done.", "content": content} for status in operation.statuses}
+    found: dict[str, Any] = {
+        str(status): {"description": "Success.", "content": content} for status in operation.statuses
+    }
     return {**found, "default": FAILURE}
 
 
 FAILURE: Final = {
-    "description": "Nothing was done, unless it says so.",
+    "description": "The request failed. Nothing was changed unless the error states otherwise.",
     "content": {PROBLEM_TYPE: {"schema": {"$ref": "#/components/schemas/Failure"}}},
 }

@@ -35,9 +35,10 @@ class Parts:
 
 
 async def stream_parts(context: RequestContext, id: Id) -> Parts:
-    """The parts of its result that a task hands out from now on, as server-sent events ``part``; then ``end``.
+    """Stream a task's partial results as server-sent events.
 
-    Nothing is stored: what came before is not sent, and a part may be lost.
+    Each partial result is a ``part`` event, and an ``end`` event follows the last one. Partial results are not stored,
+    so earlier ones are not sent and some may be lost.
     """
     return Parts(id, await context.client.streamed(id))
 

@@ -20,10 +20,10 @@ Error = Annotated[str | None, Text(1, 4_000)]
 
 
 async def complete_task(context: RequestContext, id: Id, result: Result, error: Error = None) -> State:
-    """Answer a promise: a task that no worker runs. The body is its result, as JSON unless it says something else.
-    ``error`` instead: there will be none, and why.
+    """Complete a promise, which is a task that no worker runs.
 
-    The same answer again changes nothing; another one is a conflict.
+    The body is the result, and is treated as JSON unless it has another content type. To fail the promise instead, give
+    the reason in ``error``. Repeating the same outcome has no effect. A different outcome is a conflict.
     """
     return await _answer(context, id, id, result, error)
 
@@ -36,7 +36,10 @@ async def complete_promise(
     queue: Annotated[str, NAME] = "default",
     error: Error = None,
 ) -> State:
-    """Answer the promise with this key, also before anybody waits for it. Otherwise as by its id."""
+    """Complete a promise by its name and key, even if no task is waiting for it yet.
+
+    The request otherwise behaves like completing a promise by its ID.
+    """
     id = promise_id(queue, name, key)
     spec = TaskSpec(name, queue=queue, id=id, headers={KEY_HEADER: key}, promise=True)
     return await _answer(context, to_text(id), spec, result, error)

@@ -23,12 +23,12 @@ class Queues:
 
 
 async def list_queues(context: RequestContext) -> Queues:
-    """All queues that have tasks or settings."""
+    """List all queues that have tasks or settings."""
     return Queues(await context.client.queues())
 
 
 async def get_queue(context: RequestContext, name: QueueName) -> QueueInfo:
-    """One queue."""
+    """Return a queue's task counts and settings."""
     found = await find(context, name)
     if found is None:
         raise NotFound(f"queue {name!r} has no tasks and no settings")
@@ -40,12 +40,15 @@ async def find(context: RequestContext, name: str) -> QueueInfo | None:
 
 
 async def pause_queue(context: RequestContext, name: QueueName, reason: Reason = None) -> QueueSettings:
-    """Give no task of a queue to workers until it is resumed. What runs goes on, and tasks are still taken."""
+    """Pause a queue, so that workers receive none of its tasks.
+
+    Running tasks continue, and the queue still accepts submissions.
+    """
     return await context.client.pause(name, reason)
 
 
 async def resume_queue(context: RequestContext, name: QueueName) -> QueueSettings:
-    """Give the tasks of a paused queue to workers again."""
+    """Resume a paused queue, so that workers receive its tasks again."""
     return await context.client.resume(name)
 
 
@@ -68,7 +71,10 @@ SETTINGS: Final[dict[str, Kind]] = {
 async def set_queue(
     context: RequestContext, name: QueueName, settings: Annotated[dict[str, Any], Group(SETTINGS)]
 ) -> QueueSettings:
-    """Change settings of a queue. What is not named stays; null is the default again."""
+    """Change a queue's settings.
+
+    Omitted settings are unchanged. Null resets a setting to its default.
+    """
     return await context.client.set_queue(name, **settings)
 
 
@@ -85,7 +91,10 @@ class Scale:
 async def get_scale(
     context: RequestContext, queue: Annotated[list[str], Many(NAME, 1, limits.SESSION_QUEUES_MAX)]
 ) -> Scale:
-    """How much work some queues have: ``queue`` may be given several times."""
+    """Return the backlog of the given queues, for autoscaling.
+
+    You can repeat ``queue``.
+    """
     found = [one for one in await context.client.queues() if one.name in queue]
     served = [one for one in found if one.settings.paused is None]
     ready, running = sum(one.pending_total for one in served), sum(one.running for one in found)

@@ -43,13 +43,16 @@ async def open_session(
     queues: Annotated[list[str] | None, Many(NAME, 1, limits.SESSION_QUEUES_MAX)] = None,
     name: Annotated[str | None, NAME] = None,
 ) -> Session:
-    """Begin to work: tasks of these types, from these queues."""
+    """Open a worker session for the given task types and queues."""
     found = await context.client.register_worker(types, queues or ("default",), name=name)
     return Session(found.id, found.name, found.lease, found.heartbeat_every)
 
 
 async def close_session(context: RequestContext, id: Id) -> None:
-    """Stop working: what the session holds goes back at once, uncounted."""
+    """Close a worker session.
+
+    Its tasks return to their queues immediately, and the attempts are not counted.
+    """
     await context.client.session(id).close()
 
 
@@ -88,10 +91,10 @@ async def claim_tasks(
     wait: Annotated[float, Number(0, limits.CLAIM_WAIT_MS_MAX / 1000)] = 0,
     queues: Annotated[list[str] | None, Many(NAME, 0, limits.SESSION_QUEUES_MAX)] = None,
 ) -> Grants:
-    """Take up to ``max`` tasks; wait for the first one.
+    """Claim up to ``max`` tasks, waiting for the first one to become available.
 
-    ``seq`` is 1 for the first claim of a session and rises by one with each that was answered. If the caller
-    leaves before, what was granted goes back.
+    Set ``seq`` to 1 for the session's first claim, and increment it after each response. If the caller disconnects
+    before the response, any claimed tasks return to their queues.
     """
     session = (await context.patient()).session(id)
     grants: list[Grant] = []
@@ -177,7 +180,7 @@ class Reported:
 async def report_results(
     context: RequestContext, id: Id, results: Annotated[list[Item], Many(OUTCOME, 1, limits.BATCH_TASKS_MAX)]
 ) -> Reported:
-    """Say what became of tasks."""
+    """Report the outcomes of tasks."""
     said = await context.client.session(id).report_many(results)
     return Reported(["stale" if isinstance(one, StaleFence) else one for one in said])
 
@@ -197,7 +200,10 @@ async def send_heartbeat(
     id: Id,
     tasks: Annotated[list[tuple[str, int]] | None, Many(HELD, 0, limits.SESSION_TASKS_MAX)] = None,
 ) -> Beat:
-    """Renew the leases of ``tasks``, and hear which of them to cancel, and which were lost."""
+    """Renew the leases of ``tasks``.
+
+    The response lists the tasks to cancel and the tasks whose leases were lost.
+    """
     return await context.client.session(id).heartbeat(tasks or [])
 
 
@@ -210,7 +216,7 @@ async def report_progress(
     total: Annotated[float | None, Maybe(Number(0, limits.PROGRESS_NUMBER_MAX))] = None,
     note: Annotated[str | None, Maybe(NOTE)] = None,
 ) -> None:
-    """Say how far a task is."""
+    """Report a running task's progress."""
     await context.client.session(id).progress((task, int(fence)), done, total, note)
 
 
@@ -221,5 +227,5 @@ async def keep_checkpoint(
     fence: Annotated[str, FENCE],
     data_base64: Annotated[bytes | None, Maybe(Base64(limits.CHECKPOINT_BYTES_MAX))],
 ) -> None:
-    """Keep something for the next attempt of a task; null: nothing any more."""
+    """Save a checkpoint for the task's next attempt. Null deletes the checkpoint."""
     await context.client.session(id).checkpoint((task, int(fence)), data_base64)

@@ -38,16 +38,20 @@ class Steps:
 
 
 async def list_steps(context: RequestContext, id: Id, cursor: Cursor = None) -> Steps:
-    """What a task remembers of its run: its steps with their results or errors, its sleeps, and the tasks that it has
-    submitted or waits for."""
+    """List a durable task's step history.
+
+    The history includes steps with their results or errors, sleeps, and submitted or awaited tasks.
+    """
     with known_cursor(cursor):
         page = await context.client.steps(id, cursor=place(cursor))
     return Steps(page.steps, cursor_text(page.cursor))
 
 
 async def run_task_again(context: RequestContext, id: Id, step: Annotated[str | None, KEY] = None) -> State:
-    """Run an ended task once more, as a new one. What it had done before ``step``, the ``key`` of one of its steps, is
-    not done again."""
+    """Run a finished task again as a new task.
+
+    To rerun from a particular step, set ``step`` to that step's ``key``. The results of earlier steps are reused.
+    """
     made = await context.client.run_again(id, step)
     return State(made.id, made.state or "")
 

@@ -176,11 +176,11 @@ TASKS: Final = Either(object=TASK, array=Many(TASK, 1, limits.BATCH_TASKS_MAX))
 async def submit_tasks(
     context: RequestContext, body: Annotated[TaskSpec | list[TaskSpec], TASKS]
 ) -> Submitted | list[Submitted]:
-    """Submit a task, or up to 1,000 of them.
+    """Submit one task, or a batch of up to 1,000 tasks.
 
-    With ``type`` in the query the body is the payload as it is, and the query has the other fields. A
-    batch answers for each task, in order; what is wrong with one is in its item. ``Idempotency-Key`` is
-    the key of the task, ``key#n`` that of item n.
+    If the query has ``type``, the body is the raw payload and the query holds the other fields. The response to a batch
+    has one item per task, in order. If a task is rejected, its item contains the error. The ``Idempotency-Key`` header
+    sets the task's idempotency key. In a batch, item n gets the key ``key#n``.
     """
     key = context.idempotency_key
     if isinstance(body, list):
@@ -258,7 +258,10 @@ async def list_tasks(
     cursor: Cursor = None,
     oldest_first: Annotated[bool, Flag()] = False,
 ) -> Tasks:
-    """List tasks, the newest first. All that is given must be met; ``state`` may be given several times."""
+    """List the tasks that match all the given filters, newest first.
+
+    You can repeat ``state``.
+    """
     timeout = LOOK_S + LIST_SPARE_S
     with known_cursor(cursor):
         page = await context.client.list(
@@ -297,7 +300,10 @@ def place(text: str | None) -> bytes | None:
 
 
 async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
-    """A task with payload, result and every attempt. ``wait``: until it has ended, so many seconds at most."""
+    """Return a task with its payload, result and attempts.
+
+    ``wait`` is the maximum number of seconds to wait for the task to finish.
+    """
     if wait:
         try:
             await (await context.patient()).wait(id, wait)
@@ -326,7 +332,10 @@ ENDS: Final[dict[str, type[TqError]]] = {
 
 
 async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> Bytes:
-    """The result alone, as the handler has returned it. 409 while there is none; ``wait`` so many seconds for it."""
+    """Return only the task's result, as the handler returned it.
+
+    The status is 409 if there is no result yet. ``wait`` is the maximum number of seconds to wait for the result.
+    """
     client = await context.patient() if wait else context.client
     info = await client.wait(id, wait)
     if info.state == "completed" and not info.result:  # Celery has its results elsewhere
@@ -340,7 +349,7 @@ async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> Bytes:
 
 
 async def explain_task(context: RequestContext, id: Id) -> Explanation:
-    """Why the task is where it is: one sentence, and the facts behind it."""
+    """Explain the task's current state in one sentence, with supporting details."""
     return await context.client.explain(id)
 
 
@@ -358,19 +367,28 @@ class State:
 
 
 async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000) -> State:
-    """Cancel a task. A running handler is asked to stop, and has ``grace`` seconds for it."""
+    """Cancel a task.
+
+    If the task is running, its handler is asked to stop and has ``grace`` seconds to do so.
+    """
     return State(id, await context.client.cancel(id, grace=grace))
 
 
 async def retry_task(
     context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Flag()] = False
 ) -> State:
-    """Run a dead, cancelled, expired or skipped task again, and what was skipped because of it unless ``alone``."""
+    """Retry a dead, cancelled, expired or skipped task.
+
+    Tasks that were skipped because of this task are restored too, unless ``alone`` is set.
+    """
     return State(id, await context.client.retry(id, delay=delay, alone=alone))
 
 
 async def purge_task(context: RequestContext, id: Id) -> State:
-    """Delete an ended task. Its id is remembered for a while."""
+    """Delete a finished task.
+
+    Its ID is kept for the deduplication window.
+    """
     return State(id, await context.client.purge(id))
 
 
@@ -404,15 +422,15 @@ async def follow_events(
     kind: Annotated[list[str] | None, Many(Choice(*EVENT_KINDS), 0, len(EVENT_KINDS))] = None,
     after: After_ = None,
 ) -> Events:
-    """What happens from now on, as server-sent events: all, or those of a task, a queue, a type or some kinds.
+    """Stream future events as server-sent events.
 
-    ``kind`` may be given several times.
+    You can filter by task, queue, type or event kind, and you can repeat ``kind``.
     """
     return Events(task, position(after), queue, type, tuple(sorted(kind or ())))
 
 
 async def follow_task(context: RequestContext, id: Id, after: After_ = None) -> Events:
-    """What happens to a task from now on, as server-sent events."""
+    """Stream a task's future events as server-sent events."""
     return Events(id, position(after))
 
 
