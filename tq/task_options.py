@@ -162,47 +162,87 @@ class Field(NamedTuple):
 
 
 FIELDS: Final = (
-    Field("delay", "DURATION", "Earliest start, counted from now: 30s, 10m, 2h.", Duration(0)),
-    Field("not_before", "TIME", "Earliest start, as a moment in ISO 8601; local time unless it has a zone."),
+    Field(
+        "delay", "DURATION", "Wait at least this long before starting the task, such as 30s, 10m or 2h.", Duration(0)
+    ),
+    Field(
+        "not_before",
+        "TIME",
+        "Do not start the task before this ISO 8601 timestamp. A timestamp without a time zone is local time.",
+    ),
     Field("expires_in", "DURATION", "Expire the task if it has not started within this time.", Duration()),
-    Field("timeout", "DURATION", "Maximum duration of one attempt.", Duration(), flag="attempt-timeout"),
-    Field("deadline", "DURATION", "Maximum time until it has ended, all attempts together.", Duration()),
-    Field("result_ttl", "DURATION", "How long the result is kept.", Duration(0)),
+    Field("timeout", "DURATION", "Maximum run time of each attempt.", Duration(), flag="attempt-timeout"),
+    Field("deadline", "DURATION", "Maximum total time for the task to finish, across all attempts.", Duration()),
+    Field("result_ttl", "DURATION", "How long to keep the result after the task finishes.", Duration(0)),
     Field(
         "undo_after",
         "DURATION",
-        "How long a failed task can be retried before it is undone [default: 1d].",
+        "How long you can retry a dead task before its compensations (undo steps) run. [default: 1d]",
         Duration(0),
     ),
-    Field("retry", "N", "Attempts in all [default: 5].", flag="max-attempts"),
-    Field("unique", "KEY", "At most one live task has this key."),
-    Field("idempotency_key", "KEY", "Submitting the same key again returns the first task."),
-    Field("order_key", "KEY", "Run tasks with this key one after the other, in order.", Text()),
-    Field("concurrency_key", "KEY", "Run only so many tasks with this key at once."),
-    Field("concurrency", "N", "How many, from now on [default: 1]."),
-    Field("rate_key", "KEY", "Start tasks with this key only at a certain rate."),
-    Field("rate", "RATE", "Which one, from now on, as in 100/s or 5/m."),
-    Field("fair_key", "KEY", "Start tasks round robin among these keys.", Text()),
+    Field("retry", "N", "Maximum number of attempts, including the first. [default: 5]", flag="max-attempts"),
+    Field("unique", "KEY", "Deduplication key. No new task is created while an unfinished task has the same key."),
+    Field(
+        "idempotency_key",
+        "KEY",
+        "Key that makes the submission safe to repeat. Submitting the same key again returns the original task.",
+    ),
+    Field(
+        "order_key",
+        "KEY",
+        "Run tasks that share this key one at a time, in the order in which they became ready to run.",
+        Text(),
+    ),
+    Field(
+        "concurrency_key",
+        "KEY",
+        "Limit how many tasks that share this key run concurrently. Set the limit with --concurrency.",
+    ),
+    Field("concurrency", "N", "Set the concurrency limit for all tasks that share the --concurrency-key. [default: 1]"),
+    Field("rate_key", "KEY", "Limit the rate at which tasks that share this key start. Set the limit with --rate."),
+    Field("rate", "RATE", "Set the rate limit for all tasks that share the --rate-key, such as 100/s or 5/m."),
+    Field(
+        "fair_key",
+        "KEY",
+        "Key for fair scheduling, such as a customer ID. Tasks of equal priority start in round-robin order by key.",
+        Text(),
+    ),
     Field(
         "depends_on",
         "ID[:failure|:done]",
-        "Run when this task has completed, has failed, or has ended in any way; may be repeated.",
+        "Run only after the task with this ID has completed. Append :failure to run if that task fails "
+        "instead, or :done to run after any outcome. Can be repeated.",
         flag="after",
         is_many=True,
     ),
-    Field("tags", "TAG", "Tag to find the task by; may be repeated.", flag="tag", is_many=True, is_carried=True),
+    Field(
+        "tags",
+        "TAG",
+        "Tag that you can use to filter tasks. Can be repeated.",
+        flag="tag",
+        is_many=True,
+        is_carried=True,
+    ),
     Field(
         "headers",
         "NAME=VALUE",
-        "Header for the handler; may be repeated.",
+        "Header that the task's code can read. Can be repeated.",
         flag="header",
         is_many=True,
         is_carried=True,
     ),
-    Field("promise", "", "A question: no worker runs it, it waits until somebody answers it.", Flag()),
-    Field("kept_for", "ID", "Keep it with its result until this task has ended."),
-    Field("content_type", "TYPE/SUBTYPE", "Content type of the payload.", is_carried=True),
-    Field("id", "UUID", "A UUID of your own; makes it safe to repeat the command."),
+    Field(
+        "promise",
+        "",
+        "Create a promise instead of a regular task. No worker runs it. It waits until you complete it "
+        "with tq complete.",
+        Flag(),
+    ),
+    Field("kept_for", "ID", "Keep the new task and its result until the task with this ID has finished."),
+    Field("content_type", "TYPE/SUBTYPE", "Media type of the payload, such as application/json.", is_carried=True),
+    Field(
+        "id", "UUID", "Use this UUID as the task ID, so that repeating the command does not create a duplicate task."
+    ),
 )
 """In the order of ``tq submit --help``."""
 

@@ -350,7 +350,7 @@ def test_usage_is_2_and_help_lists_the_commands() -> None:
     assert tq_within("submit").returncode == 2
     assert tq_within("dance").returncode == 2
     assert tq_within("--version").stdout.startswith("tq ")
-    commands = re.findall(r"^  ([a-z-]+) ", tq_within("--help").stdout.split("Commands:")[1], re.MULTILINE)
+    commands = re.findall(r"^  ([a-z-]+) ", tq_within("--help").stdout, re.MULTILINE)
     assert set(commands) >= {
         "broker", "worker", "submit", "status", "list", "cancel", "retry", "purge", "workers", "stats", "queue-depth",
         "bench", "config", "explain", "events", "cluster-status",

@@ -1,4 +1,4 @@
-"""The benchmark: ``tq bench``. Runs scenarios one after the other and prints our figures beside the budgets.
+"""Run benchmark scenarios on this machine and compare the results with the performance targets.
 
 A figure is of this machine at this time: processors, disk and versions stand above the table, and a run beside
 other work measures the other work, too.
@@ -98,17 +98,38 @@ def best(found: Sequence[list[Line]]) -> list[Line]:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="tq bench", description=(__doc__ or "").partition("\n\n")[0])
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"one or more of {', '.join(SCENARIOS)}; all")
     parser.add_argument(
-        "--output", type=Path, help="a page with markers, as docs/performance.md, to write the table to"
+        "scenarios", nargs="*", metavar="SCENARIO", help=f"scenarios to run: {', '.join(SCENARIOS)} (default: all)"
     )
-    parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=1, help="of the cluster that is measured")
-    parser.add_argument("--json", action="store_true", help="one JSON document on standard output")
     parser.add_argument(
-        "--quick", action="store_true", help="seconds instead of minutes, to try it: figures mean little"
+        "--output",
+        type=Path,
+        help="write the results table between the markers in this Markdown file, such as docs/performance.md",
     )
-    parser.add_argument("--rounds", type=_rounds, default=1, help="run each scenario so often and keep its best run")
-    parser.add_argument("--seconds", type=_seconds, help="of each load (10), and a third of S5's and S9's")
+    parser.add_argument(
+        "--nodes",
+        type=int,
+        choices=(1, 3, 5, 7),
+        default=1,
+        help="number of nodes in the benchmarked cluster (default: 1)",
+    )
+    parser.add_argument("--json", action="store_true", help="print the results as one JSON document")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run a smoke test that takes seconds instead of minutes; its results are not meaningful",
+    )
+    parser.add_argument(
+        "--rounds",
+        type=_rounds,
+        default=1,
+        help="run each scenario this many times and keep the best result (default: 1)",
+    )
+    parser.add_argument(
+        "--seconds",
+        type=_seconds,
+        help="duration of each load phase in seconds (default: 10); scenarios S5 and S9 run three times as long",
+    )
     return parser
 
 

@@ -28,7 +28,7 @@ File = Annotated[
     Path,
     typer.Argument(
         metavar="FILE",
-        help="The backup; - is standard input or output.",
+        help="Path of the backup file. Use - for standard output, or for standard input with --verify.",
         autocompletion=known.files,
         show_default=False,
     ),
@@ -36,7 +36,7 @@ File = Annotated[
 
 
 def add(app: typer.Typer) -> None:
-    app.command("backup", short_help="Write the state of a running cluster to a file.")(backup)
+    app.command("backup", short_help="Back up a running cluster to a file.")(backup)
 
 
 @reports_errors
@@ -44,14 +44,18 @@ def backup(
     context: typer.Context,
     file: File,
     verify: Annotated[
-        bool, typer.Option("--verify", help="Only read FILE: is it complete, and what does it have?")
+        bool,
+        typer.Option(
+            "--verify", help="Check that an existing backup is complete and print its details, instead of creating one."
+        ),
     ] = False,
     common: Common = COMMON,
 ) -> None:
-    """Write all tasks, results and settings to FILE, as of one moment, while the cluster runs.
+    """Write a consistent backup of all tasks, results and settings to FILE while the cluster keeps running.
 
-    It can be run on any machine. FILE appears when it is complete, and replaces an older backup of that name. With -
-    the backup goes to standard output: check it with --verify where it is stored.
+    You can run this command on any machine that can reach the cluster. FILE is created only when the backup is
+    complete, and replaces an older backup with the same name. If you write the backup to standard output, check the
+    stored copy with --verify.
 
     Example: tq backup tq.backup
     """

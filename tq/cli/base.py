@@ -67,7 +67,7 @@ Brokers = Annotated[
         envvar="TQ_BROKERS",
         parser=_brokers,
         metavar="HOST:PORT,...",
-        help="Addresses of the brokers [default: 127.0.0.1:7379]. Over TLS: tqs://HOST:PORT.",
+        help="Comma-separated broker addresses. Use tqs://HOST:PORT for TLS. [default: 127.0.0.1:7379]",
     ),
 ]
 
@@ -82,11 +82,17 @@ class Access:
             "--api-key-file",
             metavar="FILE",
             resolve_path=True,
-            help="File with the API key to send [default: TQ_API_KEY_FILE].",
+            help="File that contains the API key to authenticate with. [env var: TQ_API_KEY_FILE]",
         ),
     ] = None
     api_key: Annotated[
-        str | None, typer.Option("--api-key", metavar="KEY", hidden=True, help="The key itself, which others may see.")
+        str | None,
+        typer.Option(
+            "--api-key",
+            metavar="KEY",
+            hidden=True,
+            help="API key to authenticate with. Other users can see it in the process list.",
+        ),
     ] = None
     ca_file: Annotated[
         Path | None,
@@ -94,12 +100,16 @@ class Access:
             "--ca-file",
             metavar="FILE",
             resolve_path=True,
-            help="CA certificate to verify the brokers with [default: TQ_CA_FILE].",
+            help="CA certificate used to verify the brokers' TLS certificates. [env var: TQ_CA_FILE]",
         ),
     ] = None
     insecure: Annotated[
         bool | None,
-        typer.Option("--insecure", help="Send the key to other machines in plain text, where others may read it."),
+        typer.Option(
+            "--insecure",
+            help="Allow sending the API key to a remote broker without TLS. Anyone on the network path can read "
+            "the key.",
+        ),
     ] = None
 
 
@@ -117,7 +127,7 @@ Output = Annotated[
         "-o",
         parser=_format,
         metavar="table|json|yaml",
-        help="Format of the answer.",
+        help="Output format.",
         autocompletion=lambda incomplete: [form.value for form in Format if form.value.startswith(incomplete)],
     ),
 ]
@@ -138,7 +148,7 @@ Timeout = Annotated[
         "--timeout",
         parser=_timeout,
         metavar="DURATION",
-        help="Maximum duration of a request [default: 30s].",
+        help="Timeout for each request to a broker. [default: 30s]",
         show_default=False,
     ),
 ]
@@ -156,13 +166,15 @@ class Common:
 
 COMMON = Common()
 
-Watch = Annotated[bool, typer.Option("--watch", "-w", help="Repeat until Ctrl-C.")]
+Watch = Annotated[bool, typer.Option("--watch", "-w", help="Refresh the output until you press Ctrl-C.")]
 Every = Annotated[
     str | None,
-    typer.Option("--every", metavar="DURATION", help="With --watch: how often, as in 5s or 1m [default: 1s]."),
+    typer.Option(
+        "--every", metavar="DURATION", help="Refresh interval, such as 5s or 1m. Implies --watch. [default: 1s]"
+    ),
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what the command would do, without changing anything.")]
 
 
 def new_client(brokers: str | None, timeout: float, **access: Any) -> Client:

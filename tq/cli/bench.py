@@ -10,7 +10,7 @@ from tq.cli.base import reports_errors
 def add(app: typer.Typer) -> None:
     app.command(
         "bench",
-        short_help="Measure tq on this machine.",
+        short_help="Benchmark tq on this machine.",
         add_help_option=False,  # the benchmark has its own
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )(run)
@@ -18,9 +18,9 @@ def add(app: typer.Typer) -> None:
 
 @reports_errors
 def run(context: typer.Context) -> None:
-    """Run the benchmark on this machine and print its figures beside their budgets.
+    """Run the benchmark on this machine and compare the results with the performance targets.
 
-    Arguments are passed on to the benchmark: --help lists them.
+    Run tq bench --help to list the scenarios and options.
 
     Example: tq bench S1 S2
     """

@@ -14,7 +14,7 @@ from tq.cli.out import say
 
 
 def add(app: typer.Typer) -> None:
-    app.command("broker", short_help="Run a node.")(run)
+    app.command("broker", short_help="Run a broker (one node of a cluster).")(run)
 
 
 @reports_errors
@@ -24,29 +24,48 @@ def run(
         typer.Option(
             "--config",
             metavar="FILE",
-            help="The TOML file [default: none, all settings at their defaults].",
+            help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
             autocompletion=known.files,
         ),
     ] = None,
-    listen: Annotated[str | None, typer.Option("--listen", metavar="HOST:PORT", help="Overrides node.listen.")] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            "--listen",
+            metavar="HOST:PORT",
+            help="Address to listen on for clients and workers. Overrides the node.listen setting.",
+        ),
+    ] = None,
     data_dir: Annotated[
-        str | None, typer.Option("--data-dir", metavar="FOLDER", help="Overrides node.data_dir.")
+        str | None,
+        typer.Option(
+            "--data-dir",
+            metavar="FOLDER",
+            help="Directory in which the broker stores its data. Overrides the node.data_dir setting.",
+        ),
     ] = None,
     log_level: Annotated[
         str | None,
-        typer.Option("--log-level", metavar="LEVEL", help="Overrides log.level.", autocompletion=known.LOG_LEVELS),
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error. Overrides the log.level setting.",
+            autocompletion=known.LOG_LEVELS,
+        ),
     ] = None,
     log_format: Annotated[
         str | None,
         typer.Option(
             "--log-format",
             metavar="text|json",
-            help="Overrides log.format: text or json.",
+            help="Log format. Overrides the log.format setting.",
             autocompletion=known.LOG_FORMATS,
         ),
     ] = None,
 ) -> None:
-    """Run a broker until SIGTERM or Ctrl-C.
+    """Run a broker until it receives SIGTERM or you press Ctrl-C.
+
+    A broker stores tasks and assigns them to workers. Each node of a cluster runs one broker.
 
     Example: tq broker --config n1.toml
     """

@@ -41,13 +41,18 @@ MEMBERS_COUNTED_MAX = 10_000
 
 AsOf = Annotated[
     str | None,
-    typer.Option("--as-of", metavar="TIME", help="With a filter: leave alone what came later, as --dry-run names it."),
+    typer.Option(
+        "--as-of",
+        metavar="TIME",
+        help="Cutoff time for a filter. Pass the time that a dry run printed to leave out tasks that are newer "
+        "than that preview.",
+    ),
 ]
 
 
 def add(app: typer.Typer) -> None:
-    app.command("retry", short_help="Run ended tasks again: by id, or all that match a filter.")(retry)
-    app.command("purge", short_help="Delete ended tasks: by id, or all that match a filter.")(purge)
+    app.command("retry", short_help="Retry dead, cancelled, expired or skipped tasks.")(retry)
+    app.command("purge", short_help="Permanently delete finished tasks.")(purge)
 
 
 @reports_errors
@@ -58,17 +63,28 @@ def retry(
     given: Given = NOTHING_GIVEN,
     limit: filters.Limit = None,
     delay: Annotated[
-        str | None, typer.Option("--delay", metavar="DURATION", help="Earliest start, counted from now: 30s, 10m, 2h.")
+        str | None,
+        typer.Option(
+            "--delay", metavar="DURATION", help="Wait this long before running the tasks again, such as 30s, 10m or 2h."
+        ),
     ] = None,
     alone: Annotated[
-        bool, typer.Option("--alone", help="With ids: leave the tasks alone that were skipped because of them.")
+        bool,
+        typer.Option(
+            "--alone",
+            help="Retry only the given task IDs. By default, dependent tasks that were skipped because of these "
+            "tasks are also retried.",
+        ),
     ] = False,
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
     common: Common = COMMON,
 ) -> None:
-    """Run dead, cancelled, expired or skipped tasks again: by id, or all that match a filter.
+    """Retry dead, cancelled, expired or skipped tasks.
+
+    Select the tasks by ID or with filter options. A retried task keeps its ID. To run a finished task as a new task,
+    use tq run-again.
 
     Example: tq retry --state dead --queue mail --ended-since 2h --dry-run
     """
@@ -94,7 +110,9 @@ def purge(
     yes: Yes = False,
     common: Common = COMMON,
 ) -> None:
-    """Delete ended tasks with payload and result: by id, or all that match a filter. This cannot be undone.
+    """Permanently delete finished tasks, including their payloads and results.
+
+    Select the tasks by ID or with filter options. You cannot undo a purge.
 
     Example: tq purge --state completed --older-than 1h --dry-run
     """

@@ -16,7 +16,7 @@ from tq.words import END_NAMES, ENDS, GROUPS
 
 
 def add(app: typer.Typer) -> None:
-    app.command("cancel", short_help="Cancel tasks, also running ones: by id, or all that match a filter.")(cancel)
+    app.command("cancel", short_help="Cancel queued or running tasks.")(cancel)
 
 
 @reports_errors
@@ -28,18 +28,27 @@ def cancel(
     limit: filters.Limit = None,
     grace: Annotated[
         str | None,
-        typer.Option("--grace", metavar="DURATION", help="Time for a running handler to stop [default: 10s]."),
+        typer.Option(
+            "--grace",
+            metavar="DURATION",
+            help="How long a running task has to stop before it is forcibly cancelled. [default: 10s]",
+        ),
     ] = None,
     wait: Annotated[
-        str | None, typer.Option("--wait", metavar="DURATION", help="With ids: maximum time to wait for the end.")
+        str | None,
+        typer.Option(
+            "--wait", metavar="DURATION", help="Wait up to this long for each running task to stop. Requires task IDs."
+        ),
     ] = None,
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
     common: Common = COMMON,
 ) -> None:
-    """Cancel tasks by id, or all that match a filter: waiting ones at once, running
-    ones by asking their handler to stop.
+    """Cancel tasks, selected by ID or with filter options.
+
+    Tasks that are not running are cancelled immediately. Running tasks are asked to stop, and may still complete during
+    the grace period.
 
     Example: tq cancel 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --wait 15s
 

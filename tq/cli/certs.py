@@ -26,36 +26,48 @@ NAME_CHARS_MAX: Final = 64
 """Of a common name, by X.509."""
 
 Folder = Annotated[
-    Path, typer.Option("--folder", metavar="FOLDER", help="Folder of the files [default: here].", show_default=False)
+    Path,
+    typer.Option(
+        "--folder",
+        metavar="FOLDER",
+        help="Directory for the certificate and key files. [default: current directory]",
+        show_default=False,
+    ),
 ]
-Replace = Annotated[bool, typer.Option("--replace", help="Replace existing files, to renew them.")]
+Replace = Annotated[
+    bool, typer.Option("--replace", help="Overwrite existing files, for example to renew a certificate.")
+]
 
 
 def add(app: typer.Typer) -> None:
     group = typer.Typer(
-        help="Make the certificates of a cluster.\n\nExample: tq certs ca",
+        help="Create TLS certificates for a cluster.\n\nExample: tq certs ca",
         no_args_is_help=True,
         rich_markup_mode=None,
     )
-    group.command("ca", short_help="Make a CA for a cluster.")(ca)
-    group.command("issue", short_help="Make the certificate of a node.")(issue)
-    app.add_typer(group, name="certs", short_help="Make the certificates of a cluster.")
+    group.command("ca", short_help="Create a certificate authority (CA) for a cluster.")(ca)
+    group.command("issue", short_help="Issue a TLS certificate for a node.")(issue)
+    app.add_typer(group, name="certs", short_help="Create TLS certificates for a cluster.")
 
 
 @reports_errors
 def ca(
     context: typer.Context,
     folder: Folder = Path(),
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Name of the CA, for people.")] = "tq",
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the CA.")] = "tq",
     days: Annotated[
-        int, typer.Option("--days", metavar="N", parser=whole(1, DAYS_MAX), help="How long it is valid.")
+        int,
+        typer.Option(
+            "--days", metavar="N", parser=whole(1, DAYS_MAX), help="Number of days for which the certificate is valid."
+        ),
     ] = SIGNER_DAYS,
     replace: Replace = False,
     output: Output = Format.TABLE,
 ) -> None:
-    """Make a certificate authority (CA) for a cluster: ca.pem, which nodes and clients need, and ca.key.
+    """Create a certificate authority (CA) for a cluster.
 
-    Whoever has ca.key can issue certificates that they trust. Keep it where no node runs.
+    This command writes the CA certificate to ca.pem and its private key to ca.key. Nodes and clients need ca.pem.
+    Anyone who has ca.key can issue certificates that they trust, so do not store it on a cluster node.
 
     Example: tq certs ca
     """
@@ -69,21 +81,31 @@ def ca(
 @reports_errors
 def issue(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the node, and of its files.")],
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Name of the node. The files are named NAME.pem and NAME.key.")
+    ],
     host: Annotated[
         list[str],
-        typer.Option("--host", metavar="HOST", help="Name or IP address that clients dial. Repeatable."),
+        typer.Option(
+            "--host",
+            metavar="HOST",
+            help="Host name or IP address that clients use to connect to the node. Can be repeated.",
+        ),
     ],
     folder: Folder = Path(),
     days: Annotated[
-        int, typer.Option("--days", metavar="N", parser=whole(1, DAYS_MAX), help="How long it is valid.")
+        int,
+        typer.Option(
+            "--days", metavar="N", parser=whole(1, DAYS_MAX), help="Number of days for which the certificate is valid."
+        ),
     ] = NODE_DAYS,
     replace: Replace = False,
     output: Output = Format.TABLE,
 ) -> None:
-    """Make the certificate of a node, signed by ca.pem and ca.key of the folder: NAME.pem and NAME.key.
+    """Issue a TLS certificate for a node, and write it to NAME.pem and NAME.key.
 
-    A running node takes new files by itself.
+    The certificate is signed by the CA (ca.pem and ca.key) in the --folder directory. A running broker reloads replaced
+    certificate files automatically.
 
     Example: tq certs issue n1 --host broker1.example --host 10.0.0.1
     """

@@ -45,34 +45,40 @@ Seen = tuple[dict[str, Any], list["Problem"]]
 
 
 def add(app: typer.Typer) -> None:
-    app.command("cluster-status", short_help="Show the nodes, and what is wrong with them.")(status)
+    app.command("cluster-status", short_help="Show the health of the cluster and its nodes.")(status)
     group = typer.Typer(
-        help="Act on the nodes of a cluster.\n\nExample: tq cluster wait-ready",
+        help="Add, remove, upgrade and rebuild cluster nodes, or transfer leadership.\n\nExample: tq cluster "
+        "wait-ready",
         no_args_is_help=True,
         rich_markup_mode=None,
     )
     group.command("status", hidden=True)(status)
     group.command("wait-ready", short_help="Wait until all nodes are up to date.")(wait_ready)
-    group.command("transfer", short_help="Let another node lead.")(transfer)
-    group.command("roll", short_help="Restart or upgrade the nodes one after the other.")(roll.roll)
-    group.command("add", short_help="Add new nodes.")(members.add)
+    group.command("transfer", short_help="Transfer leadership to another node.")(transfer)
+    group.command("roll", short_help="Perform a rolling restart or upgrade.")(roll.roll)
+    group.command("add", short_help="Add nodes to the cluster.")(members.add)
     group.command("remove", short_help="Remove nodes from the cluster.")(members.remove)
-    group.command("rebuild", short_help="Rebuild a node whose data is lost.")(rebuild.rebuild)
+    group.command("rebuild", short_help="Rebuild a node whose data is lost or corrupt.")(rebuild.rebuild)
     app.add_typer(
         group,
         name="cluster",
-        short_help="Upgrade the nodes of a cluster, wait for them, move leadership, rebuild a node.",
+        short_help="Add, remove, upgrade or rebuild nodes; change the leader.",
     )
 
 
 @reports_errors
 def status(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
-    """Show the nodes: which one leads, how far each is, what is wrong, and how many can be lost.
+    """Show the health of the cluster: the leader, the state of each node, any problems, and how many node failures the
+    cluster can tolerate.
 
-    Any node answers for all of them. The log of a node reaches to "last", an entry of "last term"; a majority has
-    it up to "commit"; what clients read there is of "applied"; up to "checkpointed" it is in the store on disk,
-    too. "lag" is how many entries a node is behind. By its "standing" a node votes, joins (it votes when it is
-    up to date), is a spare, leaves, or waits to be added; "copy" is how far one is that does not have all yet.
+    Any node can report on the whole cluster. The "lag" column is the number of Raft log entries that a node is behind.
+    The "standing" column is its membership status: a voter, joining (it becomes a voter when it is up to date), a
+    non-voting standby ("spare"), leaving, or waiting to be added. The "copy" column shows the progress of a node that
+    is still copying the cluster's data.
+
+    The log columns show the index and term of the node's newest entry ("last" and "last term"), the newest entry stored
+    by a quorum ("commit"), the newest entry visible to clients of that node ("applied"), and the newest entry written
+    to its on-disk store ("checkpointed").
 
     Example: tq cluster-status --watch
     """
@@ -90,19 +96,23 @@ def status(context: typer.Context, watch: Watch = False, every: Every = None, co
 @reports_errors
 def wait_ready(
     context: typer.Context,
-    within: Annotated[str, typer.Option("--within", metavar="DURATION", help="Maximum time to wait.")] = "1m",
+    within: Annotated[
+        str, typer.Option("--within", metavar="DURATION", help="Maximum time to wait for the cluster to become ready.")
+    ] = "1m",
     nodes: Annotated[
         int | None,
         typer.Option(
             "--nodes",
             metavar="N",
             parser=whole(1),
-            help="Number of nodes that must be ready [default: all of the cluster].",
+            help="Number of nodes that must be ready. [default: all nodes]",
         ),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Wait until a leader serves and all nodes are reachable and up to date; exit code 1 if that takes too long.
+    """Wait until the cluster has a leader and all nodes are reachable and up to date.
+
+    The exit code is 1 if the cluster is not ready within the --within time.
 
     Example: tq cluster wait-ready --within 30s
     """
@@ -131,13 +141,15 @@ def transfer(
         str | None,
         typer.Argument(
             metavar="NODE",
-            help="Node that should lead [default: the most up-to-date one].",
+            help="ID of the node that should become the leader. [default: the most up-to-date follower]",
             autocompletion=known.completes(known.nodes),
         ),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Let another node lead, for example before maintenance of the leader's machine. Clients see a short pause at most.
+    """Transfer leadership to another node, for example before maintenance on the leader's machine.
+
+    Clients may see a short pause during the transfer.
 
     Example: tq cluster transfer n2
     """

@@ -11,7 +11,7 @@ from tq.cli.base import COMMON, Common, Format, connect, reports_errors, world
 
 
 def add(app: typer.Typer) -> None:
-    app.command("complete", short_help="Answer a question that a function waits for.")(complete)
+    app.command("complete", short_help="Complete a promise, such as an approval.")(complete)
 
 
 @reports_errors
@@ -19,14 +19,25 @@ def complete(
     context: typer.Context,
     id: filters.Id,
     answer: Annotated[
-        str, typer.Argument(metavar="JSON", help="The answer; @FILE or - for one from a file or standard input.")
+        str,
+        typer.Argument(
+            metavar="JSON",
+            help="Value to complete the promise with, as JSON. Use @FILE to read it from a file, or - for standard "
+            "input.",
+        ),
     ] = "null",
     error: Annotated[
-        str | None, typer.Option("--error", metavar="TEXT", help="Say instead that there will be no answer, and why.")
+        str | None,
+        typer.Option(
+            "--error", metavar="TEXT", help="Fail the promise with this error message instead of completing it."
+        ),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Answer a question that a function waits for. tq list --state waiting shows them.
+    """Complete a promise, so that the task that is waiting for it can resume.
+
+    A promise is an approval or callback that a durable task waits for. Pass the ID of the promise, not the ID of the
+    waiting task. To find it, run tq list --state waiting, or run tq explain on the waiting task.
 
     Example: tq complete 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 true
 

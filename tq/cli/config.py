@@ -27,7 +27,7 @@ File = Annotated[
     typer.Option(
         "--config",
         metavar="FILE",
-        help="The TOML file [default: none, all settings at their defaults].",
+        help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
         autocompletion=known.files,
     ),
 ]
@@ -38,32 +38,39 @@ COLUMNS = ("key", "value", "origin", "what")
 
 def add(app: typer.Typer) -> None:
     group = typer.Typer(
-        help="Write, check and show the configuration of a broker.\n\nExample: tq config init",
+        help="Create, validate and show a broker's configuration.\n\nExample: tq config init",
         no_args_is_help=True,
         rich_markup_mode=None,
     )
-    group.command("init", short_help="Write a first configuration.")(init)
-    group.command("check", short_help="Check whether a broker would start with it.")(check)
-    group.command("show", short_help="Print every value and where it comes from.")(show_all)
-    app.add_typer(group, name="config", short_help="Write, check and show a configuration.")
+    group.command("init", short_help="Create configuration files for a node or a cluster.")(init)
+    group.command("check", short_help="Validate a broker's configuration.")(check)
+    group.command("show", short_help="Show every setting's value and source.")(show_all)
+    app.add_typer(group, name="config", short_help="Create, validate and show a broker's configuration.")
 
 
 @reports_errors
 def init(
     context: typer.Context,
     folder: Annotated[
-        Path, typer.Argument(metavar="FOLDER", help="Folder for the files [default: here].", show_default=False)
+        Path,
+        typer.Argument(
+            metavar="FOLDER", help="Directory to write the files to. [default: current directory]", show_default=False
+        ),
     ] = Path(),
     nodes: Annotated[
-        int, typer.Option("--nodes", metavar="N", parser=whole(), help="Nodes of the cluster: 1, 3, 5 or 7.")
+        int,
+        typer.Option(
+            "--nodes", metavar="N", parser=whole(), help="Number of nodes to configure on this machine: 1, 3, 5 or 7."
+        ),
     ] = 1,
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Name of the cluster, for people.")] = "tq",
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the cluster.")] = "tq",
     host: Annotated[
         list[str] | None,
         typer.Option(
             "--host",
             metavar="HOST[:PORT]",
-            help="Name of a machine, as the others and clients use it; once for each node. With :PORT the others follow it.",
+            help="Host name that clients and other nodes use to reach a node. Repeat it for each node. If you give "
+            "a PORT for clients, the node also uses the next three ports.",
         ),
     ] = None,
     later: Annotated[
@@ -71,7 +78,7 @@ def init(
         typer.Option(
             "--later",
             metavar="HOST",
-            help="Name of a machine that may come later: the certificates are good for it, too.",
+            help="Host name of a node that you may add later, to include in the certificates. Can be repeated.",
         ),
     ] = None,
     alone: Annotated[
@@ -79,18 +86,25 @@ def init(
         typer.Option(
             "--from",
             metavar="FILE",
-            help="The TOML file of a node that has been alone: it goes on as the first --host, with its data.",
+            help="Configuration file of an existing single node to expand into a cluster. That node becomes the "
+            "first --host and keeps its data.",
             autocompletion=known.files,
         ),
     ] = None,
     more: Annotated[
-        bool, typer.Option("--add", help="The machines of --host are new nodes of the cluster whose folders are there.")
+        bool,
+        typer.Option(
+            "--add", help="Configure the --host machines as new nodes of the cluster whose files are already in FOLDER."
+        ),
     ] = False,
 ) -> None:
-    """Write a first configuration: for one node, or for each node of a cluster on this machine, with their secret.
+    """Create configuration files for a single node or a cluster.
 
-    With --host, a folder for each machine: the configuration, certificates, the secret, and a key that may do
-    everything. Existing files are never replaced. Later, --add writes the folders of new nodes beside them.
+    Without --host, the files are for nodes that run on this machine. A cluster also gets a shared secret.
+
+    With --host, the command creates a directory for each machine. It contains the configuration, TLS certificates, the
+    cluster secret and an admin API key. Use --add later to create directories for additional nodes. Existing files are
+    never overwritten.
 
     Example: tq config init
 
@@ -239,8 +253,10 @@ def _add(names: list[str]) -> str:
 
 @reports_errors
 def check(config: File = None, output: Output = Format.TABLE) -> None:
-    """Check whether a broker would start with a configuration: its values, secret and TLS files. If not, it says
-    everything that is wrong, and the exit code is 2.
+    """Check that a broker can start with a configuration.
+
+    The command validates the settings, the cluster secret and the TLS files. If they are invalid, it lists the problems
+    and exits with code 2.
 
     Example: tq config check --config n1.toml
     """
@@ -279,7 +295,9 @@ def read_as_broker(found: Config, warn: Callable[[str], object] = say) -> None:
 def show_all(
     context: typer.Context, config: File = None, output: Output = Format.TABLE, verbose: Verbose = False
 ) -> None:
-    """Print every value and where it comes from: file, environment variable, or default; with -v what it is for, too.
+    """Show the value of every setting and its source: the configuration file, an environment variable or the default.
+
+    With -v, the output also describes each setting.
 
     Example: tq config show --config n1.toml
     """

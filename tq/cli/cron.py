@@ -48,7 +48,7 @@ def add(app: typer.Typer) -> None:
     group.command("resume")(resume)
     group.command("run")(run)
     group.command("sync")(sync)
-    app.add_typer(group, name="cron", short_help="List schedules; set, remove, pause, resume, run or sync them.")
+    app.add_typer(group, name="cron", short_help="List and manage periodic task schedules.")
 
 
 # ---- list ----------------------------------------------------------------------------------------------
@@ -56,7 +56,9 @@ def add(app: typer.Typer) -> None:
 
 @reports_errors
 def cron(context: typer.Context, common: Common = COMMON) -> None:
-    """List schedules with their next runs, in their time zone and in UTC, and their last one; or change them.
+    """List and manage the schedules of periodic tasks.
+
+    Without a subcommand, this lists each schedule with its last run and its next runs, in its own time zone and in UTC.
 
     Example: tq cron
 
@@ -68,7 +70,9 @@ def cron(context: typer.Context, common: Common = COMMON) -> None:
 
 @reports_errors
 def list_(context: typer.Context, common: Common = COMMON) -> None:
-    """List schedules with their next runs, in their time zone and in UTC, and their last one.
+    """List all schedules.
+
+    The output shows each schedule's last run and its next runs, in its own time zone and in UTC.
 
     Example: tq cron list --output json
     """
@@ -147,40 +151,58 @@ def set_(
     expression: Annotated[
         str,
         typer.Argument(
-            metavar="EXPRESSION", help='"0 3 * * *", with seconds "0 0 3 * * *", "@every 90s", or @hourly to @yearly.'
+            metavar="EXPRESSION",
+            help='When to run: a cron expression such as "0 3 * * *" (or "0 0 3 * * *" with seconds), an interval '
+            'such as "@every 90s", or a shortcut such as @hourly, @daily or @yearly.',
         ),
     ],
     type: Annotated[
         str,
         typer.Option(
-            "--type", "-t", metavar="TYPE", help="Name of the handler.", autocompletion=known.completes(known.types)
+            "--type",
+            "-t",
+            metavar="TYPE",
+            help="Task type: the name under which workers registered the task.",
+            autocompletion=known.completes(known.types),
         ),
     ],
     payload: Annotated[
         str,
         typer.Option(
-            "--payload", "-p", metavar="TEXT|@FILE|-", help="Bytes for the handler; @ reads a file, - standard input."
+            "--payload",
+            "-p",
+            metavar="TEXT|@FILE|-",
+            help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read "
+            "a file, or - for standard input.",
         ),
     ] = "",
-    tz: Annotated[str, typer.Option("--tz", metavar="ZONE", help="Time zone, such as Europe/Berlin.")] = "UTC",
+    tz: Annotated[
+        str, typer.Option("--tz", metavar="ZONE", help="Time zone of the cron expression, such as Europe/Berlin.")
+    ] = "UTC",
     queue: Annotated[
         str,
         typer.Option(
-            "--queue", "-q", metavar="QUEUE", help="Where its tasks wait.", autocompletion=known.completes(known.queues)
+            "--queue",
+            "-q",
+            metavar="QUEUE",
+            help="Queue to submit the tasks to.",
+            autocompletion=known.completes(known.queues),
         ),
     ] = "default",
     said: Any = None,
     attempt_timeout: Annotated[
-        str | None, typer.Option("--attempt-timeout", metavar="DURATION", help="Maximum duration of one attempt.")
+        str | None, typer.Option("--attempt-timeout", metavar="DURATION", help="Maximum run time of each attempt.")
     ] = None,
     expires_in: Annotated[
         str | None,
-        typer.Option("--expires-in", metavar="DURATION", help="Expire a run that has not started within this time."),
+        typer.Option("--expires-in", metavar="DURATION", help="Expire a run if it has not started within this time."),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Submit a task on a schedule. One of this name is changed; one in the code of an
-    app is changed by hand alone from then on.
+    """Create or update a schedule for a periodic task.
+
+    If you update a schedule that an app defines in code, your version takes precedence, and later changes to the code
+    no longer update it.
 
     Example: tq cron set cleanup "0 3 * * *" --tz Europe/Berlin --type cleanup
 
@@ -209,10 +231,13 @@ def set_(
 def remove(
     context: typer.Context,
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     common: Common = COMMON,
 ) -> None:
-    """Remove a schedule. Its tasks stay. One in the code of an app comes back with the next worker that starts.
+    """Remove a schedule.
+
+    Tasks that the schedule has already submitted are not affected. If an app defines the schedule in code, the next
+    worker that starts creates it again. Use tq cron pause to stop such a schedule.
 
     Example: tq cron remove cleanup --yes
     """
@@ -231,10 +256,14 @@ def remove(
 def pause(
     context: typer.Context,
     name: Name,
-    reason: Annotated[str | None, typer.Option("--reason", "-r", metavar="TEXT", help="Why; shown by tq cron.")] = None,
+    reason: Annotated[
+        str | None, typer.Option("--reason", "-r", metavar="TEXT", help="Reason for the pause, shown by tq cron.")
+    ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Do not run a schedule until it is resumed. A change in the code of an app does not resume it.
+    """Pause a schedule until you resume it.
+
+    The schedule stays paused even if its definition in the app's code changes.
 
     Example: tq cron pause report --reason "holidays"
     """
@@ -245,7 +274,9 @@ def pause(
 
 @reports_errors
 def resume(context: typer.Context, name: Name, common: Common = COMMON) -> None:
-    """Run a paused schedule again from now on. What it has not run meanwhile is not made up for.
+    """Resume a paused schedule.
+
+    Runs that were missed while the schedule was paused are skipped.
 
     Example: tq cron resume report
     """
@@ -257,7 +288,9 @@ def resume(context: typer.Context, name: Name, common: Common = COMMON) -> None:
 
 @reports_errors
 def run(context: typer.Context, name: Name, common: Common = COMMON) -> None:
-    """Submit the task of a schedule now, and print its id. The next run stays as it is.
+    """Submit a schedule's task now and print the task ID.
+
+    The time of the next scheduled run does not change.
 
     Example: tq cron run report
     """
@@ -282,20 +315,32 @@ def _changed(output: Format, done: Any, said: str) -> None:
 @reports_errors
 def sync(
     context: typer.Context,
-    module: Annotated[str, typer.Argument(metavar="MODULE[:APP]", help="Module with the app.")],
+    module: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODULE[:APP]",
+            help="Python module that defines the app, optionally followed by the app's variable name.",
+        ),
+    ],
     prune: Annotated[
         bool,
         typer.Option(
-            "--prune", help="Remove schedules that came from code, and that neither it nor a running worker has."
+            "--prune",
+            help="Remove schedules that were defined in code but that neither this app nor any running worker "
+            "still defines.",
         ),
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print what would be removed.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show which schedules --prune would remove, without changing anything.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     brokers: Brokers = None,
     verbose: Verbose = False,
     timeout: Timeout = 30.0,
 ) -> None:
-    """Declare the schedules of an app without a worker, and remove those that nobody has any more.
+    """Register an app's schedules without starting a worker.
+
+    With --prune, the command also removes schedules that are no longer defined in code.
 
     Example: tq cron sync mail:app --prune
     """

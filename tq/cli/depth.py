@@ -24,12 +24,12 @@ DEPTH_SHOWN = ("pending_total", *BANDS, "running", "oldest", "scheduled", "waiti
 
 
 def add(app: typer.Typer) -> None:
-    app.command("queue-depth", short_help="Show what waits in each queue, as bars by band.")(depth)
+    app.command("queue-depth", short_help="Chart the pending tasks in each queue by priority.")(depth)
 
 
 @reports_errors
 def depth(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
-    """Show the waiting tasks of each queue, as bars by band: high, normal, low.
+    """Show a bar chart of the pending tasks in each queue, split into high, normal and low priority.
 
     Example: tq queue-depth --watch --every 2s
     """

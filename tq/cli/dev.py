@@ -29,31 +29,48 @@ SIZES = (1, 3, 5, 7)
 
 
 def add(app: typer.Typer) -> None:
-    app.command("dev", short_help="Run a broker and a worker, for development.")(run)
+    app.command("dev", short_help="Run a broker and a worker for local development.")(run)
 
 
 @reports_errors
 def run(
     context: typer.Context,
     module: Annotated[
-        str, typer.Argument(metavar="MODULE[:APP]", help="Module with the tasks [default: the samples of tq].")
+        str,
+        typer.Argument(
+            metavar="MODULE[:APP]",
+            help="Python module that defines your tasks, optionally followed by the app's variable name.",
+        ),
     ] = "tq.samples",
     data: Annotated[
         Path | None,
-        typer.Option("--data", metavar="DIR", help="Folder for the broker's data; without it, they are temporary."),
+        typer.Option(
+            "--data",
+            metavar="DIR",
+            help="Directory in which to keep the broker's data between runs. [default: a temporary directory]",
+        ),
     ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
             "--listen",
             metavar="HOST:PORT",
-            help="Address of the broker, or of each with commas between [default: 127.0.0.1:7379, or a free port].",
+            help="Address that the broker listens on. With --nodes, give a comma-separated address for each "
+            "broker. [default: 127.0.0.1:7379, or a free port]",
         ),
     ] = None,
     metrics: Annotated[
-        str | None, typer.Option("--metrics", metavar="HOST:PORT", help="The same for /metrics and /health.")
+        str | None,
+        typer.Option(
+            "--metrics",
+            metavar="HOST:PORT",
+            help="Address for the /metrics and /health endpoints, in the same format as --listen.",
+        ),
     ] = None,
-    http: Annotated[str | None, typer.Option("--http", metavar="HOST:PORT", help="The same for the web UI.")] = None,
+    http: Annotated[
+        str | None,
+        typer.Option("--http", metavar="HOST:PORT", help="Address for the web UI, in the same format as --listen."),
+    ] = None,
     concurrency: Annotated[
         int,
         typer.Option(
@@ -61,7 +78,7 @@ def run(
             "-c",
             metavar="N",
             parser=whole(1, limits.SESSION_TASKS_MAX),
-            help="Tasks at the same time.",
+            help="Maximum number of tasks that the worker runs concurrently.",
         ),
     ] = limits.WORKER_CONCURRENCY_DEFAULT,
     queues: Annotated[
@@ -70,16 +87,20 @@ def run(
             "--queues",
             "-q",
             metavar="A,B",
-            help="Queues to claim from, in this order [default: those of the app's tasks].",
+            help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
+            "app's tasks]",
         ),
     ] = None,
     reload: Annotated[
-        bool, typer.Option("--reload/--no-reload", help="Start the worker again when its files change.")
+        bool, typer.Option("--reload/--no-reload", help="Restart the worker when your code changes.")
     ] = True,
     log_level: Annotated[
         str,
         typer.Option(
-            "--log-level", metavar="LEVEL", help="debug, info, warning or error.", autocompletion=known.LOG_LEVELS
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=known.LOG_LEVELS,
         ),
     ] = "info",
     log_format: Annotated[
@@ -87,29 +108,39 @@ def run(
         typer.Option(
             "--log-format",
             metavar="text|json",
-            help="text or json.",
+            help="Log format.",
             envvar="TQ_LOG__FORMAT",
             show_envvar=False,
             autocompletion=known.LOG_FORMATS,
         ),
     ] = "text",
     nodes: Annotated[
-        int, typer.Option("--nodes", metavar="N", parser=whole(), help="Brokers, as one cluster: 1, 3, 5 or 7.")
+        int,
+        typer.Option(
+            "--nodes", metavar="N", parser=whole(), help="Number of brokers to run as a cluster: 1, 3, 5 or 7."
+        ),
     ] = 1,
     kill: Annotated[
         str | None,
-        typer.Option("--kill", metavar="NODE|leader", help="Kill a node of the running cluster, as kill -9 does."),
+        typer.Option(
+            "--kill",
+            metavar="NODE|leader",
+            help="Kill a node of a running tq dev cluster with SIGKILL, to test failover.",
+        ),
     ] = None,
     start: Annotated[
-        str | None, typer.Option("--start", metavar="NODE|all", help="Start a node that was killed, or all of them.")
+        str | None,
+        typer.Option(
+            "--start", metavar="NODE|all", help="Restart one or all of the nodes that you stopped with --kill."
+        ),
     ] = None,
 ) -> None:
-    """Run a broker and a worker for development, without configuration, until Ctrl-C stops both.
+    """Run a broker and a worker for local development, until you press Ctrl-C. No configuration is needed.
 
-    The worker starts again when a file of its modules changes. A line is printed for each task that ends. Data are
-    temporary unless --data names a folder. Submit from another terminal; the first lines say how.
+    The command prints a line for each finished task, and restarts the worker when your code changes. Data is discarded
+    on exit unless you use --data. The startup output shows how to submit a task from another terminal.
 
-    --nodes 3 runs a cluster of three brokers. Kill one from another terminal, and see that nothing is lost.
+    To try failover, start a cluster with --nodes 3, and then run tq dev --kill leader in another terminal.
 
     Example: tq dev
 

@@ -31,7 +31,7 @@ Row = dict[str, Any]
 
 
 def add(app: typer.Typer) -> None:
-    app.command("doctor", short_help="Find what is wrong with a node and its cluster.")(doctor)
+    app.command("doctor", short_help="Diagnose problems with a node and its cluster.")(doctor)
 
 
 @reports_errors
@@ -42,23 +42,27 @@ def doctor(
         typer.Option(
             "--config",
             metavar="FILE",
-            help="The TOML file of the node on this machine; without it, the cluster alone is examined.",
+            help="Configuration file of the node on this machine. Without it, only the cluster checks run.",
             autocompletion=known.files,
         ),
     ] = None,
     deep: Annotated[
         bool,
         typer.Option(
-            "--deep", help="Read the whole store, too, to find damage: a minute for 1.5 GB. Its broker must not run."
+            "--deep",
+            help="Also scan the node's entire store for corruption, which takes about a minute per 1.5 GB. Stop "
+            "the node's broker first.",
         ),
     ] = False,
     common: Common = COMMON,
 ) -> None:
-    """Examine a node, whether its broker runs or not, and its cluster. Each finding says what
-    to do; exit code 1 if anything is wrong.
+    """Diagnose problems with a node and its cluster, and suggest how to fix them.
 
-    Of the node: configuration, certificates, limits, disk, speed of syncs, damage of the log. Of the cluster: nodes
-    that are missing or behind, clocks, disks, versions.
+    The node checks (with --config) cover the configuration, certificates, resource limits, disk space, disk sync speed
+    and log corruption. They work even if the broker is stopped. The cluster checks cover unreachable or lagging nodes,
+    clocks, disks and versions.
+
+    The exit code is 1 if the command finds a problem.
 
     Example: tq doctor --config n1.toml
     """

@@ -29,32 +29,45 @@ def _kinds(begun: str) -> list[str]:
 
 
 def add(app: typer.Typer) -> None:
-    app.command("events", short_help="Show what happens to tasks, live.")(events)
+    app.command("events", short_help="Stream task events as they happen.")(events)
 
 
 @reports_errors
 def events(
     context: typer.Context,
-    id: Annotated[str | None, typer.Argument(metavar="ID", help="Only events of this task.")] = None,
+    id: Annotated[
+        str | None, typer.Argument(metavar="ID", help="Show only the events of the task with this ID.")
+    ] = None,
     kind: Annotated[
         list[str] | None,
         typer.Option(
-            "--kind", "-k", metavar="KIND", help="Only events of this kind; may be repeated.", autocompletion=_kinds
+            "--kind",
+            "-k",
+            metavar="KIND",
+            help="Show only events of this kind, such as failed or completed. Can be repeated.",
+            autocompletion=_kinds,
         ),
     ] = None,
     type: filters.Type = None,
     queue: filters.Queue = None,
     after: Annotated[
-        str | None, typer.Option("--after", metavar="INDEX.ORDINAL", help="Begin after this event.")
+        str | None,
+        typer.Option(
+            "--after",
+            metavar="INDEX.ORDINAL",
+            help="Start after the event at this position, such as 8412.0. Piped and JSON output include each "
+            "event's position.",
+        ),
     ] = None,
     limit: Annotated[
-        int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="End after N events.")
+        int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Exit after N events.")
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Show what happens to tasks, live, until Ctrl-C. With --output json, one event a line.
+    """Stream task events as they happen, until you press Ctrl-C.
 
-    When a broker is lost it continues at another one, or when that one is back, and says if events are missing.
+    With --output json, each event is printed on its own line. If the connection to a broker is lost, the command
+    reconnects to an available broker and warns you if it missed events.
 
     Example: tq events --queue mail --kind dead --kind failed
 

@@ -16,12 +16,12 @@ from tq.problems import limit_advice
 
 
 def add(app: typer.Typer) -> None:
-    app.command("explain", short_help="Say why a task is where it is, and what to do next.")(explain)
+    app.command("explain", short_help="Explain a task's current state and suggest what to do.")(explain)
 
 
 @reports_errors
 def explain(context: typer.Context, id: filters.Id, common: Common = COMMON) -> None:
-    """Say why a task is where it is, what happened to it, and what to do next.
+    """Explain why a task is in its current state, show its history, and suggest what to do next.
 
     Example: tq explain 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """

@@ -18,15 +18,15 @@ SHOWN = ("dead", "retrying", "error", "place", "message", "type", "queue", "last
 
 
 def add(app: typer.Typer) -> None:
-    app.command("failures", short_help="Show what failed, by error and place in the code.")(failures)
+    app.command("failures", short_help="Summarize failed tasks by error and code location.")(failures)
 
 
 @reports_errors
 def failures(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
-    """Count dead tasks, and those that will be tried again, by error and place in the code.
+    """Count dead and retrying tasks, grouped by error and code location.
 
-    Retry a group with the same values: tq retry --type T --error E --place P. A task whose steps were compensated
-    cannot be retried: use tq run-again ID.
+    To retry one group, pass the values from its row to tq retry --type TYPE --error CLASS --place FILE:FUNCTION. A task
+    whose steps were compensated cannot be retried. Use tq run-again ID to run it as a new task.
 
     Example: tq failures --watch
     """

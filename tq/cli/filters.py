@@ -36,69 +36,103 @@ def _states(begun: str) -> list[str]:
     return [name for name in STATES_AND_GROUPS if name.startswith(begun)]
 
 
-Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Ids of tasks, or their first digits.")]
+Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Task IDs, or unique ID prefixes.")]
 SomeIds = Annotated[
-    list[str] | None, typer.Argument(metavar="ID", help="Ids of tasks, or their first digits; or give a filter.")
+    list[str] | None,
+    typer.Argument(
+        metavar="ID", help="Task IDs, or unique ID prefixes. Omit them to select tasks with filter options."
+    ),
 ]
-Id = Annotated[str, typer.Argument(metavar="ID", help="Id of the task, or its first digits.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="Task ID, or a unique prefix of it.")]
 States = Annotated[
     list[str] | None,
     typer.Option(
         "--state",
         "-s",
         metavar="STATE",
-        help="Only tasks in this state or group: queued, live, ended, failed; may be repeated.",
+        help="Match tasks in this state, such as pending, running or dead, or in a state group: queued "
+        "(unfinished and not running), live (unfinished), ended (finished) or failed (finished but not "
+        "completed). Can be repeated.",
         autocompletion=_states,
     ),
 ]
 Type = Annotated[
     str | None,
     typer.Option(
-        "--type", "-t", metavar="TYPE", help="Only tasks of this type.", autocompletion=known.completes(known.types)
+        "--type", "-t", metavar="TYPE", help="Match tasks of this type.", autocompletion=known.completes(known.types)
     ),
 ]
 Queue = Annotated[
     str | None,
     typer.Option(
-        "--queue", "-q", metavar="QUEUE", help="Only tasks in this queue.", autocompletion=known.completes(known.queues)
+        "--queue",
+        "-q",
+        metavar="QUEUE",
+        help="Match tasks in this queue.",
+        autocompletion=known.completes(known.queues),
     ),
 ]
-Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Only tasks with this tag.")]
-IdPrefix = Annotated[str | None, typer.Option("--id", metavar="PREFIX", help="Only tasks whose id begins with this.")]
+Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Match tasks that have this tag.")]
+IdPrefix = Annotated[
+    str | None, typer.Option("--id", metavar="PREFIX", help="Match tasks whose ID starts with this prefix.")
+]
 Worker = Annotated[
     str | None,
     typer.Option(
         "--worker",
         metavar="NAME",
-        help="Only tasks that this worker runs or ran last.",
+        help="Match tasks that are running on this worker, or that last ran on it.",
         autocompletion=known.completes(known.workers),
     ),
 ]
 Error = Annotated[
-    str | None, typer.Option("--error", metavar="CLASS", help="Only tasks whose last error is of this class.")
+    str | None, typer.Option("--error", metavar="CLASS", help="Match tasks whose last error has this exception class.")
 ]
 Place = Annotated[
     str | None,
-    typer.Option("--place", metavar="FILE:FUNCTION", help="Only tasks whose last error came from there (tq failures)."),
+    typer.Option(
+        "--place",
+        metavar="FILE:FUNCTION",
+        help="Match tasks whose last error was raised at this code location, as shown by tq failures.",
+    ),
 ]
 Payload = Annotated[
     str | None,
-    typer.Option("--payload", metavar="TEXT", help="Only tasks with this text in their payload, as in an argument."),
+    typer.Option("--payload", metavar="TEXT", help="Match tasks whose payload (their arguments) contains this text."),
 ]
 Since = Annotated[
     str | None,
-    typer.Option("--since", metavar="TIME", help="Only tasks submitted since then: 10m, 2h (ago), or ISO 8601."),
+    typer.Option(
+        "--since",
+        metavar="TIME",
+        help="Match tasks submitted since this time. Give a duration, such as 2h for two hours ago, or an ISO "
+        "8601 timestamp.",
+    ),
 ]
-Until = Annotated[str | None, typer.Option("--until", metavar="TIME", help="Only tasks submitted before then.")]
+Until = Annotated[
+    str | None,
+    typer.Option(
+        "--until", metavar="TIME", help="Match tasks submitted before this time, in the same format as --since."
+    ),
+]
 EndedSince = Annotated[
-    str | None, typer.Option("--ended-since", metavar="TIME", help="Only tasks that ended since then.")
+    str | None,
+    typer.Option(
+        "--ended-since",
+        metavar="TIME",
+        help="Match tasks that finished since this time, in the same format as --since.",
+    ),
 ]
 OlderThan = Annotated[
     str | None,
-    typer.Option("--older-than", metavar="TIME", help="Only tasks that ended before then: 10m, 2d (ago), or ISO 8601."),
+    typer.Option(
+        "--older-than",
+        metavar="TIME",
+        help="Match tasks that finished before this time, in the same format as --since.",
+    ),
 ]
 Limit = Annotated[
-    int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of tasks.")
+    int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of tasks to select.")
 ]
 
 

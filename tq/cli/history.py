@@ -29,18 +29,22 @@ STEPS = 12
 
 
 def add(app: typer.Typer) -> None:
-    app.command("history", short_help="Show what happened in the last hour or day.")(history)
+    app.command("history", short_help="Chart task throughput and run times.")(history)
 
 
 @reports_errors
 def history(
     context: typer.Context,
-    day: bool = typer.Option(False, "--day", help="The last day, not the last hour."),
-    queue: str = typer.Option(None, "--queue", "-q", help="Only this queue, if it is one of the 32 busiest."),
+    day: bool = typer.Option(False, "--day", help="Show the last 24 hours instead of the last hour."),
+    queue: str = typer.Option(
+        None, "--queue", "-q", metavar="QUEUE", help="Show only this queue. History is kept for the 32 busiest queues."
+    ),
     common: Common = COMMON,
 ) -> None:
-    """Show how many tasks came, were completed and failed lately, with what changed meanwhile, and how long tasks
-    of each type ran in the last hour: half of them at most the median, all but one in twenty at most "slow".
+    """Chart how many tasks were submitted, completed and failed in the last hour or day.
+
+    The output also lists operational changes in that period, and the run times of each task type in the last hour. The
+    "slow" column is the 95th percentile (p95).
 
     Example: tq history --day --queue mail
     """

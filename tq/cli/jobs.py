@@ -30,8 +30,10 @@ COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "task
 SHOWN = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")
 OPTIONS = {name: option.replace("_", "-") for option, name in TIMES.items()}
 """What moments are called on the command line."""
-Id = Annotated[str, typer.Argument(metavar="JOB", help="Its id, or the first digits.")]
-Limit = Annotated[int, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of jobs.")]
+Id = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, or a unique prefix of it.")]
+Limit = Annotated[
+    int, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of jobs to list.")
+]
 
 
 def add(app: typer.Typer) -> None:
@@ -40,7 +42,7 @@ def add(app: typer.Typer) -> None:
     group.command("list", hidden=True)(jobs)
     group.command("show")(show_job)
     group.command("stop")(stop)
-    app.add_typer(group, name="jobs", short_help="List retries, purges and cancels by filter; stop one.")
+    app.add_typer(group, name="jobs", short_help="List or stop bulk retry, purge and cancel operations.")
 
 
 @reports_errors
@@ -51,7 +53,10 @@ def jobs(
     every: Every = None,
     common: Common = COMMON,
 ) -> None:
-    """List retries, purges and cancels by filter: those under way, then the latest that are over; or stop one.
+    """List and manage bulk operations (jobs).
+
+    When you run tq retry, tq purge or tq cancel with a filter, the broker does the work as a background job. Without a
+    subcommand, this lists running jobs, followed by recently finished jobs.
 
     Example: tq jobs --watch
     """
@@ -68,7 +73,7 @@ def jobs(
 
 @reports_errors
 def show_job(context: typer.Context, id: Id, common: Common = COMMON) -> None:
-    """Show how far a job is, or why it is over.
+    """Show the progress or outcome of a bulk operation.
 
     Example: tq jobs show 0192f3c4
     """
@@ -80,7 +85,9 @@ def show_job(context: typer.Context, id: Id, common: Common = COMMON) -> None:
 
 @reports_errors
 def stop(context: typer.Context, id: Id, common: Common = COMMON) -> None:
-    """Stop a job. What it has done stays, and the other tasks are left as they are.
+    """Stop a bulk operation.
+
+    Changes that the job has already made are not undone. The remaining tasks are left unchanged.
 
     Example: tq jobs stop 0192f3c4
     """

@@ -22,11 +22,18 @@ if TYPE_CHECKING:
 LIST_COLUMNS = ("name", "role", "queues", "id", "expires_at", "used_at", "ended", "rate", "by", "created_at")
 AUDIT_COLUMNS = ("changed_at", "by", "what", "facts", "outcome", "address")
 
-Key = Annotated[str, typer.Argument(metavar="KEY", help="Name or id of the key, or the text of one that has leaked.")]
+Key = Annotated[
+    str,
+    typer.Argument(
+        metavar="KEY", help="Name or ID of the API key. If a key has leaked, you can also pass the key itself."
+    ),
+]
 KeyFile = Annotated[
     Path | None,
     typer.Option(
-        "--key-file", metavar="FILE", help="File for the key, readable by its owner only [default: standard output]."
+        "--key-file",
+        metavar="FILE",
+        help="Write the API key to this file, readable only by its owner. [default: standard output]",
     ),
 ]
 
@@ -39,8 +46,8 @@ def add(app: typer.Typer) -> None:
     group.command("new")(new)
     group.command("rotate")(rotate)
     group.command("revoke")(revoke)
-    app.add_typer(group, name="keys", short_help="List keys; create, rotate and revoke them.")
-    app.command("audit", short_help="Show who changed what.")(audit)
+    app.add_typer(group, name="keys", short_help="List, create, rotate and revoke API keys.")
+    app.command("audit", short_help="Show the audit log.")(audit)
 
 
 # ---- list ----------------------------------------------------------------------------------------------
@@ -49,10 +56,12 @@ def add(app: typer.Typer) -> None:
 @reports_errors
 def keys(
     context: typer.Context,
-    all_: Annotated[bool, typer.Option("--all", "-a", help="Include keys that have ended.")] = False,
+    all_: Annotated[bool, typer.Option("--all", "-a", help="Include expired and revoked keys.")] = False,
     common: Common = COMMON,
 ) -> None:
-    """List the keys of the cluster; or create, rotate or revoke one.
+    """List and manage API keys.
+
+    Without a subcommand, this lists the cluster's active API keys.
 
     Example: tq keys
 
@@ -87,13 +96,24 @@ def _plain(key: Any) -> dict[str, Any]:
 @with_fields(KEY)
 def create(
     context: typer.Context,
-    name: Annotated[str, typer.Option("--name", "-n", metavar="NAME", help="Name of the key, for people.")],
-    role: Annotated[str, typer.Option("--role", metavar="|".join(ROLES), help="What the key may do.")] = "app",
+    name: Annotated[str, typer.Option("--name", "-n", metavar="NAME", help="Human-readable name of the API key.")],
+    role: Annotated[
+        str,
+        typer.Option(
+            "--role",
+            metavar="|".join(ROLES),
+            help="The key's permissions: app (submit and read tasks), worker (run and submit tasks), viewer (read "
+            "only), operator (app permissions, plus operations such as pausing queues) or admin (everything).",
+        ),
+    ] = "app",
     said: Any = None,
     key_file: KeyFile = None,
     common: Common = COMMON,
 ) -> None:
-    """Create a key. With --key-file it may be run again: a key that is in the file already is registered, and stays.
+    """Create an API key.
+
+    With --key-file, you can safely repeat the command. If the file already contains a key, the command registers that
+    key instead of generating a new one.
 
     Example: tq keys create --name ci --key-file ci.key --expires 90d
     """
@@ -119,9 +139,13 @@ def create(
 
 @reports_errors
 def new(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Where the key is written, for its owner only.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File to write the API key to. It is readable only by its owner.")
+    ],
 ) -> None:
-    """Make a key that no cluster knows, for auth.admin_key_file of the nodes: the way to create the first key.
+    """Generate an admin API key without contacting a cluster.
+
+    Use this command to create a cluster's first key. Then set auth.admin_key_file to the file on each node.
 
     Example: tq keys new admin.key
     """
@@ -139,12 +163,17 @@ def rotate(
     context: typer.Context,
     key: Key,
     keep: Annotated[
-        str, typer.Option("--keep", metavar="DURATION", help="How long the old secret stays valid; 0 if it has leaked.")
+        str,
+        typer.Option(
+            "--keep", metavar="DURATION", help="How long the old secret remains valid. Use 0 if it has leaked."
+        ),
     ] = "1d",
     key_file: KeyFile = None,
     common: Common = COMMON,
 ) -> None:
-    """Give a key another secret. The old one stays good for a while, so that clients need not stop.
+    """Replace an API key's secret.
+
+    The old secret remains valid for the --keep period, so that you can update clients without downtime.
 
     Example: tq keys rotate ci --keep 1d --key-file ci.key
     """
@@ -179,10 +208,12 @@ def _second(client: Any, key: str, file: Path) -> str:
 def revoke(
     context: typer.Context,
     key: Key,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     common: Common = COMMON,
 ) -> None:
-    """End a key now. Its connections close, and its workers' tasks go back to their queues.
+    """Revoke an API key immediately.
+
+    Connections that use the key are closed. Tasks that were running on workers with this key return to their queues.
 
     Example: tq keys revoke ci
     """
@@ -258,21 +289,33 @@ def _write(file: Path, *keys: str) -> None:
 @reports_errors
 def audit(
     context: typer.Context,
-    by: Annotated[str | None, typer.Option("--by", metavar="NAME", help="Only changes with this key.")] = None,
+    by: Annotated[
+        str | None,
+        typer.Option("--by", metavar="NAME", help="Show only changes made with the API key that has this name."),
+    ] = None,
     what: Annotated[
         str | None,
         typer.Option(
-            "--what", metavar="CHANGE", help="Only these changes: queue.set, or the beginning of several: key."
+            "--what",
+            metavar="CHANGE",
+            help="Show only this kind of change, such as queue.set. A prefix, such as key, matches several kinds.",
         ),
     ] = None,
     since: Annotated[
         str | None,
-        typer.Option("--since", metavar="DURATION|TIME", help="Only changes since then: 2d (ago), or ISO 8601."),
+        typer.Option(
+            "--since",
+            metavar="DURATION|TIME",
+            help="Show only changes since this time. Give a duration, such as 2d for two days ago, or an ISO 8601 "
+            "timestamp.",
+        ),
     ] = None,
-    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Maximum number of changes.")] = 100,
+    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Maximum number of entries to show.")] = 100,
     common: Common = COMMON,
 ) -> None:
-    """Show who changed what, when and from where, the newest first. It begins with the first key of the cluster.
+    """Show the audit log: who made each change, when, and from which address.
+
+    The newest entries come first. The cluster starts recording changes when its first API key is created.
 
     Example: tq audit --since 2d --what key
     """

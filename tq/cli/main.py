@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from tq.cli.base import FAILED, INTERRUPTED, USAGE, World
+from tq.cli.help_layout import Root, apply_layout
 from tq.cli.out import close_output, echo, is_of_output, prepare, say
 
 COMMANDS = {
@@ -45,8 +46,11 @@ COMMANDS = {
     "verify": ("verify",),
     "bench": ("bench",),
 }
-"""Of each module, in the order of ``tq --help``."""
-EPILOG = "Exit codes: 0 done, 1 failed, 2 usage, 3 cannot reach the cluster, 4 not allowed."
+"""The commands that each module defines, in the order of the CLI reference."""
+EPILOG = (
+    "Run tq COMMAND --help for a command's options and examples.\n\n"
+    "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 cluster unreachable, 4 access denied."
+)
 
 
 def _version(asked: bool) -> None:
@@ -63,6 +67,7 @@ def new_app(typed: str = "") -> typer.Typer:
     """With all commands; with those of one module if ``typed`` is among them, which takes a third less time."""
     app = typer.Typer(
         name="tq",
+        cls=Root,
         no_args_is_help=True,
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
@@ -77,7 +82,7 @@ def new_app(typed: str = "") -> typer.Typer:
             bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
         ] = False,
     ) -> None:
-        """A distributed task queue whose broker is its own replicated database.
+        """A distributed task queue for Python, with durable execution and a built-in, highly available broker.
 
         Example: tq dev
         """
@@ -87,6 +92,7 @@ def new_app(typed: str = "") -> typer.Typer:
     wanted = [module for module, commands in COMMANDS.items() if typed in commands]
     for module in wanted or COMMANDS:
         import_module(f"tq.cli.{module}").add(app)
+    apply_layout(app)
     return app
 
 

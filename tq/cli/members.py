@@ -114,7 +114,7 @@ def remove(
     context: typer.Context,
     nodes: Annotated[
         list[str],
-        typer.Argument(metavar="NODE", help="ID of a member.", autocompletion=known.completes(known.nodes)),
+        typer.Argument(metavar="NODE", help="ID of the node to remove.", autocompletion=known.completes(known.nodes)),
     ],
     dry_run: DryRun = False,
     yes: Yes = False,

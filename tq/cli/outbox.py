@@ -16,9 +16,9 @@ from tq.errors import ConfigError
 def add(app: typer.Typer) -> None:
     # The command rejects extra arguments itself, because the parser's message would quote a password in them.
     settings = {"allow_extra_args": True}
-    app.command("outbox", short_help="Send the tasks that wait in a database's outbox.", context_settings=settings)(
-        outbox
-    )
+    app.command(
+        "outbox", short_help="Relay tasks from a transactional outbox to the brokers.", context_settings=settings
+    )(outbox)
 
 
 @reports_errors
@@ -27,30 +27,45 @@ def outbox(
     database: Annotated[
         str,
         typer.Argument(
-            envvar="DATABASE_URL", metavar="DATABASE", help="postgresql://USER@HOST/NAME or sqlite:///FILE."
+            envvar="DATABASE_URL",
+            metavar="DATABASE",
+            help="Database URL: postgresql://USER@HOST/NAME or sqlite:///FILE.",
         ),
     ],
     create: Annotated[bool, typer.Option("--create", help="Create the outbox tables and exit.")] = False,
-    once: Annotated[bool, typer.Option("--once", help="Send the waiting tasks and exit.")] = False,
-    status: Annotated[bool, typer.Option("--status", help="Show waiting and rejected tasks and exit.")] = False,
+    once: Annotated[
+        bool, typer.Option("--once", help="Send the tasks that are currently in the outbox and exit.")
+    ] = False,
+    status: Annotated[
+        bool, typer.Option("--status", help="Show unsent tasks and tasks that the broker rejected, and exit.")
+    ] = False,
     retry: Annotated[
         str | None,
-        typer.Option("--retry", metavar="ROW|all", help="Queue a rejected task for sending again and exit."),
+        typer.Option(
+            "--retry", metavar="ROW|all", help="Mark one rejected row, or all of them, to be sent again, and exit."
+        ),
     ] = None,
     drop: Annotated[
-        str | None, typer.Option("--drop", metavar="ROW|all", help="Delete a rejected task and exit.")
+        str | None, typer.Option("--drop", metavar="ROW|all", help="Delete one rejected row, or all of them, and exit.")
     ] = None,
     yes: Yes = False,
     log_level: Annotated[
         str,
-        typer.Option("--log-level", metavar="LEVEL", help="debug, info, warning or error.", autocompletion=LOG_LEVELS),
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=LOG_LEVELS,
+        ),
     ] = "info",
     log_format: Annotated[
-        str, typer.Option("--log-format", metavar="text|json", help="Format of the log.", autocompletion=LOG_FORMATS)
+        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
     ] = "text",
     common: Common = COMMON,
 ) -> None:
-    """Send the tasks that wait in the outbox of a database to the brokers, until SIGTERM or Ctrl-C.
+    """Relay tasks from a database's transactional outbox table to the brokers.
+
+    The relay runs until it receives SIGTERM or you press Ctrl-C.
 
     Example: tq outbox postgresql://shop@db/shop
 

@@ -45,7 +45,7 @@ def add(app: typer.Typer) -> None:
     group.command("pause")(pause)
     group.command("resume")(resume)
     group.command("set")(set_queue)
-    app.add_typer(group, name="queues", short_help="List queues; pause, resume and set them.")
+    app.add_typer(group, name="queues", short_help="List, pause, resume and configure queues.")
 
 
 # ---- list ----------------------------------------------------------------------------------------------
@@ -64,7 +64,9 @@ PLAIN = ("max_length", "concurrency", "rate", "key_concurrency", "key_rate")
 
 @reports_errors
 def queues(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
-    """List the queues and their settings; or pause, resume or set one.
+    """List and manage queues.
+
+    Without a subcommand, this lists each queue with its task counts and settings.
 
     Example: tq queues
 
@@ -119,11 +121,14 @@ def pause(
     context: typer.Context,
     queue: Name,
     reason: Annotated[
-        str | None, typer.Option("--reason", "-r", metavar="TEXT", help="Why; shown by tq queues and tq explain.")
+        str | None,
+        typer.Option("--reason", "-r", metavar="TEXT", help="Reason for the pause, shown by tq queues and tq explain."),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Stop giving tasks of a queue to workers. Running tasks continue, and new ones can be submitted.
+    """Pause a queue, so that workers receive no tasks from it.
+
+    Running tasks continue, and you can still submit new tasks.
 
     Example: tq queues pause mail --reason "provider is down"
     """
@@ -137,7 +142,7 @@ def pause(
 
 @reports_errors
 def resume(context: typer.Context, queue: Name, common: Common = COMMON) -> None:
-    """Give the tasks of a paused queue to workers again.
+    """Resume a paused queue.
 
     Example: tq queues resume mail
     """
@@ -161,7 +166,10 @@ def set_queue(
     said: Any = None,
     common: Common = COMMON,
 ) -> None:
-    """Change settings of a queue; the word "default" resets one. Tasks that were submitted before keep theirs.
+    """Change a queue's limits and task defaults.
+
+    Pass the value "default" to reset a setting. Changes to task defaults, such as --max-attempts, do not affect tasks
+    that were already submitted.
 
     Example: tq queues set mail --max-length 10000 --max-attempts 8
 

@@ -28,7 +28,7 @@ def rebuild(
     config: Annotated[
         Path,
         typer.Option(
-            "--config", metavar="FILE", help="The TOML file of the node to rebuild.", autocompletion=known.files
+            "--config", metavar="FILE", help="Configuration file of the node to rebuild.", autocompletion=known.files
         ),
     ],
     yes: Yes = False,
@@ -36,14 +36,15 @@ def rebuild(
     verbose: Verbose = False,
     timeout: Timeout = 30.0,
 ) -> None:
-    """Bring back a node whose data directory is damaged or lost: it gets an empty one, and
-    the cluster admits it under its old name.
+    """Rebuild a node whose data directory is corrupt or lost. The node rejoins the cluster under the same ID with an
+    empty data directory.
 
-    Run it on the machine of that node, while its broker is stopped. Existing files are put aside, not
-    removed. The others must have a leader. It can be run again after an interruption. Then start the
-    broker: it fetches everything from the others.
+    Stop the node's broker and run this command on its machine. The remaining nodes must have a leader. Existing files
+    are moved aside, not deleted. If the command is interrupted, run it again. Then start the broker, which copies all
+    data from the other nodes.
 
-    Without --brokers, it asks the other nodes in the file, with the node's own certificates and key.
+    Without --brokers, the command connects to the other nodes listed in the configuration file, using this node's
+    certificates and API key.
 
     Example: tq cluster rebuild --config n2.toml
     """

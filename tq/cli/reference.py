@@ -1,8 +1,7 @@
-"""The references of the command line and of the configuration, made from the code:
-``python -m tq.cli.reference PAGE...``.
+"""Generates the CLI and configuration references from the code: ``python -m tq.cli.reference PAGE...``.
 
-What is outside of the marks in a page is written by hand and stays. A test compares the pages with the code: run this
-after a change of a command or a setting.
+Text outside a page's markers is written manually and is preserved. A test compares the pages with the code, so run
+`make pages` after you change a command or a setting.
 """
 
 from __future__ import annotations
@@ -13,12 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import attrs
 import typer
 from typer.main import get_command
 
 from tq.cli import config_page
-from tq.cli.filters import Given
+from tq.cli.help_layout import FILTERS, argument_name, has_filters
 from tq.cli.main import new_app
 
 MARK = "<!-- From here on: python -m tq.cli.reference docs/cli.md -->"
@@ -33,11 +31,9 @@ COMMON = (
     "--timeout",
     "--help",
 )
-"""Described once, by hand."""
+"""Options that the page describes once, in its introduction."""
 REPEATING = ("--watch", "--every")
-"""Likewise, but not every command has them."""
-FILTERS = frozenset(field.name for field in attrs.fields(Given))
-"""Shown with ``tq list`` only."""
+"""Options that the introduction also describes, but that only some commands accept."""
 EXAMPLE = re.compile(r"^Example: (tq .*)$", re.MULTILINE)
 
 
@@ -81,10 +77,10 @@ def _section(name: str, command: Any) -> str:
     text = re.sub(r"\n{3,}", "\n\n", text)
     arguments = [param for param in command.params if param.param_type_name == "argument"]
     options = [param for param in command.params if param.param_type_name == "option"]
-    usage = " ".join(["tq", name, *(_argument(param) for param in arguments)])
+    usage = " ".join(["tq", name, *(argument_name(param) for param in arguments)])
     lines = [f"## tq {name}\n", f"{text}\n", "```", *(examples(command) or [usage]), "```\n"]
-    rows = [(f"`{_argument(param)}`", param.help or "") for param in arguments]
-    is_filtered = name != "list" and {param.name for param in options} >= FILTERS
+    rows = [(f"`{argument_name(param)}`", param.help or "") for param in arguments]
+    is_filtered = name != "list" and has_filters(command)
     elsewhere = FILTERS if is_filtered else frozenset()
     own = [
         param
@@ -93,19 +89,18 @@ def _section(name: str, command: Any) -> str:
     ]
     rows += [(_option(param), _help(param)) for param in own]
     if rows:
-        lines += ["| | |", "|---|---|", *(f"| {left} | {_escaped(right)} |" for left, right in rows), ""]
+        lines += [
+            "| Argument or option | Description |",
+            "|---|---|",
+            *(f"| {left} | {_escaped(right)} |" for left, right in rows),
+            "",
+        ]
     shared = [f"`{name}`" for name in REPEATING if any(name in param.opts for param in options)]
     if is_filtered:
-        shared.insert(0, "the filters of [`tq list`](#tq-list)")
+        shared.insert(0, "the filter options of [`tq list`](#tq-list)")
     if shared:
-        lines.append(f"Also {', '.join(shared)}.\n")
+        lines.append(f"This command also accepts {' and '.join(shared)}.\n")
     return "\n".join(lines)
-
-
-def _argument(param: Any) -> str:
-    name = str(param.metavar or param.name.upper())
-    many = "..." if param.nargs != 1 else ""
-    return f"{name}{many}" if param.required else f"[{name}]{many}"
 
 
 def _option(param: Any) -> str:
@@ -124,7 +119,7 @@ def _value(param: Any) -> str:
 def _help(param: Any) -> str:
     text = param.help or ""
     default = param.default
-    if default in (None, "", False, True) or callable(default) or "[default" in text:
+    if default in (None, "", False, True) or not param.show_default or callable(default) or "[default" in text:
         return text
     shown = getattr(default, "value", default)
     return f"{text} [default: {shown:g}]" if isinstance(shown, float) else f"{text} [default: {shown}]"

@@ -34,16 +34,23 @@ def restore(
         list[Path],
         typer.Argument(
             metavar="FILE",
-            help="A backup (- for standard input), or data directories of stopped nodes, of which the newest is used.",
+            help="Backup file, or - for standard input. Alternatively, the data directories of stopped nodes, of "
+            "which the most up-to-date is used.",
             autocompletion=known.files,
             show_default=False,
         ),
     ],
     config: Annotated[
-        Path, typer.Option("--config", metavar="FILE", help="The TOML file of the node.", autocompletion=known.files)
+        Path,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Configuration file of the node to restore the data to.",
+            autocompletion=known.files,
+        ),
     ],
     without_keys: Annotated[
-        bool, typer.Option("--without-keys", help="Leave the keys of clients and workers out.")
+        bool, typer.Option("--without-keys", help="Do not restore the API keys of clients and workers.")
     ] = False,
 ) -> None:
     """Create a new cluster from the backup in FILE.

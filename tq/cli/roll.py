@@ -53,18 +53,24 @@ _PLAIN: Final = re.compile(r"(?!-)[\w.:%\[\]/+=,-]+", re.ASCII)
 def roll(
     context: typer.Context,
     command: Annotated[
-        str, typer.Argument(metavar="COMMAND", help="Restarts one node: in quotes, with {host}, {id} or {address}.")
+        str,
+        typer.Argument(
+            metavar="COMMAND",
+            help="Quoted shell command that restarts one node. The placeholders {host}, {id} and {address} are "
+            "replaced with the node's values.",
+        ),
     ],
     nodes: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="NODE",
-            help="Only these [default: all that can be reached and are not upgraded yet].",
+            help="IDs of the nodes to restart. [default: all reachable nodes that are not yet upgraded]",
             autocompletion=known.completes(known.nodes),
         ),
     ] = None,
     within: Annotated[
-        str, typer.Option("--within", metavar="DURATION", help="Maximum time until a node is up to date again.")
+        str,
+        typer.Option("--within", metavar="DURATION", help="Maximum time to wait for each restarted node to catch up."),
     ] = "10m",
     dry_run: DryRun = False,
     yes: Yes = False,
@@ -72,11 +78,11 @@ def roll(
     verbose: Verbose = False,
     timeout: Timeout = 30.0,
 ) -> None:
-    """Upgrade or restart the nodes one after the other by a command of yours, while the cluster works.
+    """Perform a rolling restart or upgrade while the cluster stays available.
 
-    COMMAND runs in a shell on this machine, once for each node, the leader last: it hands over first.
-    The next one's turn comes when all are up to date again. Where that takes too long, or COMMAND fails,
-    it stops and says how to go on.
+    COMMAND runs in a shell on this machine, once for each node. The leader goes last, and transfers leadership before
+    it restarts. After each restart, tq waits until the nodes are up to date. If COMMAND fails or a node does not catch
+    up in time, tq stops and prints the command that resumes the rollout.
 
     Example: tq cluster roll 'ssh {host} sudo upgrade-tq'
     """

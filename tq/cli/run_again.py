@@ -15,7 +15,7 @@ PLACES_SHOWN: Final = 10
 
 
 def add(app: typer.Typer) -> None:
-    app.command("run-again", short_help="Run an ended task once more, as a new one.")(run_again)
+    app.command("run-again", short_help="Rerun a finished task as a new task.")(run_again)
 
 
 @reports_errors
@@ -27,12 +27,15 @@ def run_again(
         typer.Option(
             "--from",
             metavar="STEP",
-            help="Do not do again what it had done before this step: its name, or its place in tq status ID, from 1.",
+            help="Rerun from this step, reusing the results of earlier steps. Give the step's name, or its "
+            "position in tq status ID, starting at 1.",
         ),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Run an ended task once more, as a new one, and print the id of that. tq retry goes on with the old one.
+    """Rerun a finished task as a new task, and print the new task's ID.
+
+    To resume the original task under its existing ID instead, use tq retry.
 
     Example: tq run-again 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --from send
     """

@@ -13,12 +13,14 @@ from tq.cli.watch import look
 
 
 def add(app: typer.Typer) -> None:
-    app.command("stats", short_help="Show what a node has counted.")(stats)
+    app.command("stats", short_help="Show a node's counters and metrics.")(stats)
 
 
 @reports_errors
 def stats(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
-    """Show the numbers of the node that answers, since its start. JSON has the buckets of durations, too.
+    """Show the counters and metrics of the node that you connect to.
+
+    Counters start at zero when the broker starts. JSON output also includes the histogram buckets for durations.
 
     Example: tq stats --output json
     """

@@ -16,14 +16,15 @@ if TYPE_CHECKING:
 
 
 def add(app: typer.Typer) -> None:
-    app.command("stream", short_help="Show what a task hands out while it runs.")(stream)
+    app.command("stream", short_help="Stream the partial results of a running task.")(stream)
 
 
 @reports_errors
 def stream(context: typer.Context, id: filters.Id, common: Common = COMMON) -> None:
-    """Show the parts that a task hands out from now on by current().stream(), until it has ended.
+    """Print the partial results that a task sends with current().stream(), from now until the task finishes.
 
-    Texts follow each other as they come, other parts have a line each. With --output json, all have.
+    Strings are printed as they arrive, without separators. Other values are printed one per line. With --output json,
+    every partial result is printed on its own line.
 
     Example: tq stream 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """

@@ -46,13 +46,21 @@ def submit(
     type: Annotated[
         str,
         typer.Option(
-            "--type", "-t", metavar="TYPE", help="Name of the handler.", autocompletion=known.completes(known.types)
+            "--type",
+            "-t",
+            metavar="TYPE",
+            help="Task type: the name under which workers registered the task.",
+            autocompletion=known.completes(known.types),
         ),
     ],
     payload: Annotated[
         str,
         typer.Option(
-            "--payload", "-p", metavar="TEXT|@FILE|-", help="Bytes for the handler; @ reads a file, - standard input."
+            "--payload",
+            "-p",
+            metavar="TEXT|@FILE|-",
+            help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read "
+            "a file, or - for standard input.",
         ),
     ] = "",
     queue: Annotated[
@@ -61,14 +69,18 @@ def submit(
             "--queue",
             "-q",
             metavar="QUEUE",
-            help="Queue to wait in [default: where workers look for this type, else default].",
+            help="Queue to submit the task to. [default: a queue from which running workers take this task type, "
+            'otherwise "default"]',
             autocompletion=known.completes(known.queues),
         ),
     ] = None,
     app: Annotated[
         str | None,
         typer.Option(
-            "--app", metavar="MODULE[:APP]", help="Take the queue from the task's declaration, and check the payload."
+            "--app",
+            metavar="MODULE[:APP]",
+            help="Python module that defines the task. tq validates the payload against the task's parameters and "
+            "uses the task's queue.",
         ),
     ] = None,
     priority: Annotated[
@@ -76,20 +88,32 @@ def submit(
         typer.Option(
             "--priority",
             metavar="N|high|normal|low",
-            help="0 (last) to 255 (first) [default: 150].",
+            help="Task priority, from 0 (lowest) to 255 (highest). [default: 150]",
             autocompletion=known.choice("high", "normal", "low"),
         ),
     ] = None,
     said: Any = None,
     wait: Annotated[
-        bool, typer.Option("--wait", "-w", help="Wait for the end and print the result; exit code 1 unless completed.")
+        bool,
+        typer.Option(
+            "--wait",
+            "-w",
+            help="Wait for the task to finish and print its result. The exit code is 1 if the task does not "
+            "complete successfully.",
+        ),
     ] = False,
     wait_timeout: Annotated[
-        str | None, typer.Option("--wait-timeout", metavar="DURATION", help="Maximum time to wait.")
+        str | None,
+        typer.Option(
+            "--wait-timeout",
+            metavar="DURATION",
+            help="Maximum time to wait for the result. Implies --wait. The task is not cancelled if the wait times "
+            "out.",
+        ),
     ] = None,
     common: Common = COMMON,
 ) -> None:
-    """Submit a task and print its id.
+    """Submit a task and print its ID.
 
     Example: tq submit --type echo --payload hello --wait
 

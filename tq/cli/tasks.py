@@ -43,8 +43,8 @@ PAST_SHOWN = ("attempt", "outcome", "ended_at", "took", "error", "worker", "fenc
 
 
 def add(app: typer.Typer) -> None:
-    app.command("status", short_help="Show a task: state, result, every attempt.")(status)
-    app.command("list", short_help="List tasks, filtered.")(list_tasks)
+    app.command("status", short_help="Show a task's state, result and attempts.")(status)
+    app.command("list", short_help="List and filter tasks.")(list_tasks)
 
 
 # ---- status --------------------------------------------------------------------------------------------
@@ -54,11 +54,15 @@ def add(app: typer.Typer) -> None:
 def status(
     context: typer.Context,
     id: filters.Id,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Print each change until the task ends.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Print each state change until the task finishes.")
+    ] = False,
     common: Common = COMMON,
 ) -> None:
-    """Print a task: its state, its result, every attempt, and the steps that it remembers; with -v also tracebacks
-    and its fencing token. Of a group: its members by state.
+    """Show a task's state, result, attempts and step history.
+
+    With -v, the output also includes tracebacks and the fencing token. For a group, the output summarizes its member
+    tasks by state.
 
     Example: tq status 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --watch
     """
@@ -214,17 +218,23 @@ def progress_words(progress: Any) -> str:
 def list_tasks(
     context: typer.Context,
     given: filters.Given = filters.NOTHING_GIVEN,
-    oldest: Annotated[bool, typer.Option("--oldest", help="Oldest first, instead of newest first.")] = False,
+    oldest: Annotated[bool, typer.Option("--oldest", help="List the oldest tasks first.")] = False,
     limit: filters.Limit = 100,
     cursor: Annotated[
         str | None,
-        typer.Option("--cursor", metavar="TEXT", help="Continue after an earlier list, with the text that it printed."),
+        typer.Option(
+            "--cursor",
+            metavar="TEXT",
+            help="Show the next page of results. Pass the cursor that the previous tq list command printed.",
+        ),
     ] = None,
     watch: Watch = False,
     every: Every = None,
     common: Common = COMMON,
 ) -> None:
-    """List tasks, filtered; the newest first.
+    """List tasks, newest first.
+
+    If you give several filter options, a task must match all of them.
 
     Example: tq list --state dead --queue mail --since 2h
 

@@ -22,7 +22,7 @@ NODES = (3, 5, 7)
 
 
 def add(app: typer.Typer) -> None:
-    app.command("verify", short_help="Check tq's promises on simulated clusters.")(run)
+    app.command("verify", short_help="Test tq's guarantees on simulated clusters.")(run)
 
 
 @reports_errors
@@ -30,7 +30,12 @@ def run(
     context: typer.Context,
     seed: Annotated[
         int | None,
-        typer.Option("--seed", metavar="N", parser=whole(), help="Seed of the first run [default: from the clock]."),
+        typer.Option(
+            "--seed",
+            metavar="N",
+            parser=whole(),
+            help="Random seed of the first simulation run. [default: the current time]",
+        ),
     ] = None,
     runs: Annotated[
         int | None,
@@ -38,22 +43,33 @@ def run(
             "--runs",
             metavar="N",
             parser=whole(1),
-            help=f"Number of runs, each with the next seed [default: {RUNS_DEFAULT}].",
+            help=f"Number of simulation runs, with consecutive seeds. [default: {RUNS_DEFAULT}]",
         ),
     ] = None,
     minutes: Annotated[
-        float | None, typer.Option("--minutes", metavar="M", min=0.01, help="Run for M minutes.")
+        float | None,
+        typer.Option(
+            "--minutes",
+            metavar="M",
+            min=0.01,
+            help="Keep running simulations for M minutes, instead of a fixed number of runs.",
+        ),
     ] = None,
     nodes: Annotated[
-        int, typer.Option("--nodes", metavar="N", parser=whole(), help="Nodes of the simulated cluster: 3, 5 or 7.")
+        int,
+        typer.Option(
+            "--nodes", metavar="N", parser=whole(), help="Number of nodes in each simulated cluster: 3, 5 or 7."
+        ),
     ] = 3,
     output: Output = Format.TABLE,
 ) -> None:
-    """Simulate clusters with random failures, and check that tq keeps every promise.
+    """Simulate clusters under random faults, and check that tq keeps its guarantees.
 
-    Power losses, kills, pauses, cut and slow networks, lost messages, full and failing disks, wrong clocks. A run takes
-    about a second and is repeated exactly by its seed. If a promise is broken, the exit code
-    is 1, and the last line repeats that run.
+    The faults include power loss, killed and paused processes, network partitions and delays, lost messages, full and
+    failing disks, and clock skew. Each run takes about a second and can be reproduced exactly from its seed.
+
+    If a guarantee is violated, the exit code is 1 and the last line of output shows the command that reproduces the
+    run.
 
     Example: tq verify --runs 100
 

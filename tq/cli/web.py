@@ -26,62 +26,100 @@ def web(
     context: typer.Context,
     brokers: Brokers = None,
     listen: Annotated[
-        str, typer.Option("--listen", metavar="HOST:PORT", help="Address for browsers and programs; empty: none.")
+        str,
+        typer.Option(
+            "--listen",
+            metavar="HOST:PORT",
+            help="Address to serve the web UI and the HTTP API on. Pass an empty string to serve only gRPC.",
+        ),
     ] = LISTEN,
     host: Annotated[
         list[str] | None,
-        typer.Option("--host", metavar="NAME", help="Name of this server in URLs; may be repeated."),
+        typer.Option(
+            "--host",
+            metavar="NAME",
+            help="Host name that clients may use in URLs to reach this server. Can be repeated.",
+        ),
     ] = None,
     origin: Annotated[
         list[str] | None,
-        typer.Option("--origin", metavar="URL", help="Site whose scripts may use the API; may be repeated."),
+        typer.Option(
+            "--origin", metavar="URL", help="Origin that may call the API from a browser (CORS). Can be repeated."
+        ),
     ] = None,
     path_prefix: Annotated[
-        str, typer.Option("--path-prefix", metavar="PATH", help="Path below which a proxy serves it, such as /tq.")
+        str,
+        typer.Option(
+            "--path-prefix",
+            metavar="PATH",
+            help="URL path prefix under which a reverse proxy exposes this server, such as /tq.",
+        ),
     ] = "",
     proxy: Annotated[
         list[str] | None,
-        typer.Option("--proxy", metavar="ADDRESS", help="Proxy before it, as 10.0.0.0/8; may be repeated."),
+        typer.Option(
+            "--proxy",
+            metavar="ADDRESS",
+            help="Address or network of a trusted reverse proxy, such as 10.0.0.0/8. Can be repeated.",
+        ),
     ] = None,
     log_url: Annotated[
         str,
-        typer.Option("--log-url", metavar="URL", help="URL of your logs, with {id}, {worker}, {time} or {time_ms}."),
+        typer.Option(
+            "--log-url",
+            metavar="URL",
+            help="URL template for links from the web UI to your logs. It can contain {id}, {worker}, {time} and "
+            "{time_ms}.",
+        ),
     ] = "",
     cert_file: Annotated[
-        Path | None, typer.Option("--cert-file", metavar="FILE", help="Certificate for HTTPS, PEM.")
+        Path | None, typer.Option("--cert-file", metavar="FILE", help="TLS certificate for HTTPS, in PEM format.")
     ] = None,
-    key_file: Annotated[Path | None, typer.Option("--key-file", metavar="FILE", help="Its private key, PEM.")] = None,
+    key_file: Annotated[
+        Path | None, typer.Option("--key-file", metavar="FILE", help="Private key for --cert-file, in PEM format.")
+    ] = None,
     grpc: Annotated[
-        str | None, typer.Option("--grpc", metavar="HOST:PORT", help="Address for gRPC. Requires grpcio.")
+        str | None,
+        typer.Option(
+            "--grpc", metavar="HOST:PORT", help="Address to serve the gRPC API on. Requires the grpcio package."
+        ),
     ] = None,
     grpc_cert_file: Annotated[
-        Path | None, typer.Option("--grpc-cert-file", metavar="FILE", help="Certificate for gRPC over TLS, PEM.")
+        Path | None, typer.Option("--grpc-cert-file", metavar="FILE", help="TLS certificate for gRPC, in PEM format.")
     ] = None,
     grpc_key_file: Annotated[
-        Path | None, typer.Option("--grpc-key-file", metavar="FILE", help="Its private key, PEM.")
+        Path | None,
+        typer.Option("--grpc-key-file", metavar="FILE", help="Private key for --grpc-cert-file, in PEM format."),
     ] = None,
     inherited: Annotated[
-        list[int] | None, typer.Option("--inherited", hidden=True, help="Descriptor of a socket that listens.")
+        list[int] | None,
+        typer.Option("--inherited", hidden=True, help="File descriptor of an inherited listening socket."),
     ] = None,
-    cluster: Annotated[str | None, typer.Option("--cluster", hidden=True, help="First digits of its id.")] = None,
+    cluster: Annotated[str | None, typer.Option("--cluster", hidden=True, help="Prefix of the cluster ID.")] = None,
     parent: Annotated[
-        int | None, typer.Option("--parent", hidden=True, help="Descriptor of a pipe whose end ends it.")
+        int | None,
+        typer.Option("--parent", hidden=True, help="File descriptor of a pipe. The server exits when the pipe closes."),
     ] = None,
     idle: Annotated[
-        float | None, typer.Option("--idle", hidden=True, help="Seconds without a request after which it ends.")
+        float | None, typer.Option("--idle", hidden=True, help="Exit after this many seconds without a request.")
     ] = None,
     log_level: Annotated[
         str,
-        typer.Option("--log-level", metavar="LEVEL", help="debug, info, warning or error.", autocompletion=LOG_LEVELS),
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=LOG_LEVELS,
+        ),
     ] = "info",
     log_format: Annotated[
-        str, typer.Option("--log-format", metavar="text|json", help="Format of the log.", autocompletion=LOG_FORMATS)
+        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
     ] = "text",
 ) -> None:
-    """Serve the web UI and the HTTP API until SIGTERM or Ctrl-C.
+    """Serve the web UI and the HTTP API until the process receives SIGTERM or you press Ctrl-C.
 
-    Where the brokers need a key, each request must have one. The key of --api-key-file
-    is used for requests without.
+    If the brokers require authentication, each request must include an API key. If you pass --api-key-file, that key is
+    used for every request that has no key of its own.
 
     Example: tq web --brokers broker1:7379,broker2:7379 --host tq.example
     """

@@ -15,14 +15,19 @@ from tq.cli.numbers import whole
 
 
 def add(app: typer.Typer) -> None:
-    app.command("worker", short_help="Run handlers.")(run)
+    app.command("worker", short_help="Run a worker that executes your tasks.")(run)
 
 
 @reports_errors
 def run(
     context: typer.Context,
     module: Annotated[
-        str, typer.Argument(metavar="MODULE[:APP]", help="Module with the tasks, for example tq.samples.")
+        str,
+        typer.Argument(
+            metavar="MODULE[:APP]",
+            help="Python module that defines your tasks, optionally followed by the app's variable name, such as "
+            "mail.tasks:app.",
+        ),
     ],
     brokers: Brokers = None,
     concurrency: Annotated[
@@ -32,7 +37,7 @@ def run(
             "-c",
             metavar="N",
             parser=whole(1, limits.SESSION_TASKS_MAX),
-            help="Tasks at the same time.",
+            help="Maximum number of tasks that the worker runs concurrently.",
         ),
     ] = limits.WORKER_CONCURRENCY_DEFAULT,
     ahead: Annotated[
@@ -41,7 +46,7 @@ def run(
             "--ahead",
             metavar="N",
             parser=whole(0, limits.SESSION_TASKS_MAX),
-            help="Maximum number of short tasks to prefetch; 0: none.",
+            help="Maximum number of short tasks to prefetch. Use 0 to disable prefetching.",
         ),
     ] = limits.WORKER_AHEAD_DEFAULT,
     queues: Annotated[
@@ -50,15 +55,24 @@ def run(
             "--queues",
             "-q",
             metavar="A,B",
-            help="Queues to claim from, in this order [default: those of the app's tasks].",
+            help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
+            "app's tasks]",
             autocompletion=known.completes(known.queues, is_list=True),
         ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Name of the worker [default: host-pid-random].")
+        str | None,
+        typer.Option(
+            "--name", metavar="NAME", help="Name of the worker. [default: host name, process ID and a random suffix]"
+        ),
     ] = None,
     drain: Annotated[
-        str, typer.Option("--drain", metavar="DURATION", help="Time for running tasks to end after SIGTERM.")
+        str,
+        typer.Option(
+            "--drain",
+            metavar="DURATION",
+            help="Graceful shutdown timeout: how long running tasks have to finish after SIGTERM.",
+        ),
     ] = times.span(limits.DRAIN_MS_DEFAULT / 1000),
     max_tasks: Annotated[
         int | None,
@@ -66,30 +80,40 @@ def run(
             "--max-tasks",
             metavar="N",
             parser=whole(1),
-            help="Restart the worker after N tasks (for code that leaks memory).",
+            help="Restart the worker after it has run N tasks. Useful if your code leaks memory.",
         ),
     ] = None,
     max_memory: Annotated[
         int | None,
-        typer.Option("--max-memory-mb", metavar="N", parser=whole(1), help="Restart the worker above N MiB of memory."),
+        typer.Option(
+            "--max-memory-mb",
+            metavar="N",
+            parser=whole(1),
+            help="Restart the worker when it uses more than N MiB of memory.",
+        ),
     ] = None,
     reload: Annotated[
-        bool, typer.Option("--reload", help="Restart the worker when your code changes, for development.")
+        bool, typer.Option("--reload", help="Restart the worker when your code changes. Intended for development.")
     ] = False,
     celery: Annotated[
-        bool, typer.Option("--celery", help="MODULE[:APP] is an app of Celery's, whose broker is tq.")
+        bool, typer.Option("--celery", help="Treat MODULE[:APP] as a Celery app that uses tq as its broker.")
     ] = False,
     log_level: Annotated[
         str,
         typer.Option(
-            "--log-level", metavar="LEVEL", help="debug, info, warning or error.", autocompletion=known.LOG_LEVELS
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=known.LOG_LEVELS,
         ),
     ] = "info",
     log_format: Annotated[
-        str, typer.Option("--log-format", metavar="text|json", help="text or json.", autocompletion=known.LOG_FORMATS)
+        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=known.LOG_FORMATS)
     ] = "text",
 ) -> None:
-    """Claim tasks and run their handlers until SIGTERM or Ctrl-C; the second signal quits at once.
+    """Run a worker that takes tasks from the brokers and executes them.
+
+    SIGTERM or Ctrl-C starts a graceful shutdown. A second signal stops the worker immediately.
 
     Example: tq worker mail:app --concurrency 8 --queues urgent,default
     """

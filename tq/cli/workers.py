@@ -48,12 +48,14 @@ def add(app: typer.Typer) -> None:
     group.callback()(workers)
     group.command("list", hidden=True)(workers)
     group.command("drain")(drain)
-    app.add_typer(group, name="workers", short_help="List the workers, and what they run; drain one.")
+    app.add_typer(group, name="workers", short_help="List connected workers, or shut one down gracefully.")
 
 
 @reports_errors
 def workers(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
-    """List the connected workers: what they run, and when they were last heard; or drain one.
+    """List and manage workers.
+
+    Without a subcommand, this lists the connected workers with their load, queues, task types and time of last contact.
 
     Example: tq workers --watch
     """
@@ -71,10 +73,12 @@ def workers(context: typer.Context, watch: Watch = False, every: Every = None, c
 @reports_errors
 def drain(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="WORKER", help="Its name, or its session.")],
+    name: Annotated[str, typer.Argument(metavar="WORKER", help="Name or session ID of the worker.")],
     common: Common = COMMON,
 ) -> None:
-    """Let a worker finish what it runs, and end. It is told within seconds, and claims nothing more from then on.
+    """Shut down a worker gracefully.
+
+    The worker is notified within seconds. It then stops taking new tasks, finishes its running tasks and exits.
 
     Example: tq workers drain web-2-4711-ab12
     """

@@ -65,7 +65,7 @@ def test_a_time_out_is_a_duration(typed: str, seconds: float) -> None:
 def test_the_list_of_commands_is_not_cut_on_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     shown = run(FakeClient(), "--help").stdout
-    assert "..." not in shown.split("Commands:")[1]
+    assert "..." not in shown.split("Run:")[1]
     assert max(map(len, shown.splitlines())) <= 80
 
 
@@ -74,7 +74,7 @@ def test_version_and_no_arguments() -> None:
     from tq.version import VERSION
 
     assert run(FakeClient(), "--version").stdout == f"tq {VERSION} ({revision()})\n"
-    assert "Commands" in run(FakeClient()).output
+    assert "cluster-status" in run(FakeClient()).output
 
 
 def test_help_loads_nothing_of_client_and_broker() -> None:

@@ -36,26 +36,31 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
-        add("--backend", metavar="ALIAS", default="default", help="Which backend of TASKS (default: %(default)s).")
+        add(
+            "--backend",
+            metavar="ALIAS",
+            default="default",
+            help="The TASKS backend whose tasks to run (default: %(default)s).",
+        )
         add(
             "--queues",
             "-q",
             metavar="A,B",
-            help="Queues to claim from, in this order (default: QUEUES of the backend).",
+            help="Comma-separated queues to take tasks from, in order of preference (default: the backend's QUEUES).",
         )
-        add("--brokers", metavar="HOST:PORT,...", help="Instead of those of the backend.")
+        add("--brokers", metavar="HOST:PORT,...", help="Connect to these brokers instead of the backend's brokers.")
         add(
             "--concurrency", "-c", metavar="N", type=whole(1, limits.SESSION_TASKS_MAX), default=limits.WORKER_CONCURRENCY_DEFAULT,
-            help="Tasks at the same time (default: %(default)s).",
+            help="Maximum number of tasks to run concurrently (default: %(default)s).",
         )  # fmt: skip
         add(
             "--ahead", metavar="N", type=whole(0, limits.SESSION_TASKS_MAX), default=limits.WORKER_AHEAD_DEFAULT,
-            help="Short tasks to have at hand beyond those that run, at most (default: %(default)s).",
+            help="Maximum number of short tasks to prefetch (default: %(default)s).",
         )  # fmt: skip
         add("--name", metavar="NAME", help="Name of the worker (default: host-pid-random).")
         add(
             "--drain", metavar="SECONDS", type=whole(0), default=limits.DRAIN_MS_DEFAULT // 1000,
-            help="Time for running tasks to end after SIGTERM (default: %(default)s).",
+            help="How long running tasks have to finish after SIGTERM (default: %(default)s).",
         )  # fmt: skip
         add(
             "--max-tasks",
@@ -66,12 +71,15 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--max-memory-mb", metavar="N", type=whole(1), help="Restart the worker above N MiB of memory.")
         add(
             "--reload", action=BooleanOptionalAction, default=settings.DEBUG,
-            help="Restart the worker when your code changes (default: the setting DEBUG).",
+            help="Restart the worker when your code changes (default: on if the DEBUG setting is true).",
         )  # fmt: skip
         add(
-            "--log-level", metavar="LEVEL", default="info", help="debug, info, warning or error (default: %(default)s)."
+            "--log-level",
+            metavar="LEVEL",
+            default="info",
+            help="Minimum log level: debug, info, warning or error (default: %(default)s).",
         )
-        add("--log-format", choices=("text", "json"), default="text", help="default: %(default)s")
+        add("--log-format", choices=("text", "json"), default="text", help="Log format (default: %(default)s).")
 
     def handle(self, *args: Any, **options: Any) -> None:
         alias = options["backend"]

@@ -1,0 +1,104 @@
+"""The layout of ``--help``: commands grouped by topic, and options grouped by purpose.
+
+Contexts, formatters and parameters are typed as ``Any``, because some supported versions of Typer take these classes
+from Click and others define their own.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import attrs
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from tq.cli.filters import Given
+
+TOPICS: Final = {
+    "Run": ("dev", "worker", "broker", "web", "outbox"),
+    "Tasks": ("submit", "status", "list", "explain", "stream", "complete", "cancel", "retry", "run-again", "purge", "jobs"),
+    "Queues and schedules": ("queues", "queue-depth", "cron"),
+    "Monitoring": ("workers", "failures", "events", "history", "stats"),
+    "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore"),
+    "Security": ("keys", "certs", "audit"),
+    "Testing": ("verify", "bench"),
+}  # fmt: skip
+"""The sections of ``tq --help``. Every top-level command belongs to exactly one."""
+CONNECTION_FLAGS: Final = frozenset(
+    {"--brokers", "--api-key-file", "--api-key", "--ca-file", "--insecure", "--timeout"}
+)
+FILTERS: Final = frozenset(field.name for field in attrs.fields(Given))
+"""The parameter names of the task filter options."""
+
+
+def has_filters(command: Any) -> bool:
+    """Return whether a command takes the full set of task filter options."""
+    return {param.name for param in command.params} >= FILTERS
+
+
+def argument_name(param: Any) -> str:
+    """Return an argument as a usage line shows it, such as ``ID`` or ``[NODE]...``."""
+    name = str(param.metavar or param.name.upper())
+    many = "..." if param.nargs != 1 else ""
+    return f"{name}{many}" if param.required else f"[{name}]{many}"
+
+
+def _write_parameters(command: Any, context: Any, formatter: Any) -> None:
+    sections: dict[str, list[tuple[str, str]]] = {
+        title: [] for title in ("Arguments", "Options", "Filter options", "Connection options")
+    }
+    filters = FILTERS if has_filters(command) else frozenset()
+    for param in command.get_params(context):
+        record = param.get_help_record(context)
+        if record is None:
+            continue
+        if param.param_type_name == "argument":
+            # Typer's own label for an argument includes its Python type.
+            sections["Arguments"].append((argument_name(param), record[1]))
+        elif CONNECTION_FLAGS.intersection(param.opts):
+            sections["Connection options"].append(record)
+        else:
+            sections["Filter options" if param.name in filters else "Options"].append(record)
+    for title, rows in sections.items():
+        if rows:
+            with formatter.section(title):
+                formatter.write_dl(rows)
+
+
+class Command(TyperCommand):
+    """A command whose help lists filter and connection options in their own sections."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        _write_parameters(self, ctx, formatter)
+
+
+class Group(TyperGroup):
+    """A command group whose help lists its subcommands before its options."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        self.format_commands(ctx, formatter)
+        _write_parameters(self, ctx, formatter)
+
+
+class Root(Group):
+    """The ``tq`` command, whose help lists the commands by topic."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, self.commands))
+        for title, names in TOPICS.items():
+            rows = [
+                (name.ljust(width), self.commands[name].get_short_help_str()) for name in names if name in self.commands
+            ]
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+
+def apply_layout(app: typer.Typer) -> None:
+    """Use this layout for all commands and groups that are registered below ``app``."""
+    for command in app.registered_commands:
+        command.cls = Command
+    for group in app.registered_groups:
+        group.cls = Group
+        if group.typer_instance is not None:
+            apply_layout(group.typer_instance)
