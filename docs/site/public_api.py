@@ -18,7 +18,7 @@ INTERNAL_MEMBERS = {
     "TaskHandle": ["aresult_here", "definition", "result_here", "submitted_as"],
     "Workflow": ["app", "asubmit_as", "asubmit_by", "known_as", "last", "submit_as", "submit_by"],
     "GroupHandle": ["blaming_member"],
-    "Context": ["aside", "cancel", "remembering", "wait_by", "word"],
+    "Context": ["aside", "cancel", "has_submitted", "remembering", "wait_by", "word"],
     "Promise": ["encoded", "question"],
     "Handlers": ["add", "get"],
     "GroupSpec": ["row"],

@@ -1,6 +1,6 @@
 """The client listener of a node that cannot serve yet: it reports what the node is waiting for.
 
-A node serves nobody before its cluster is formed, or while its peers belong to another cluster (raft/identity.py). Some
+A node rejects clients before its cluster is formed, or while its peers belong to another one (raft/identity.py). Some
 of these waits end only when an operator acts, so the node answers HELLO and CLUSTER_STATUS with the reason. It rejects
 every other request as retryable and sends GOAWAY, so that a client that knows other nodes moves on.
 """

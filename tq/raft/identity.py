@@ -26,7 +26,7 @@ of another cluster contacts it. That is safe because it has never voted. To give
 node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be detected, so
 ``cluster.bootstrap`` can forbid founding altogether.
 
-**A cluster in the wrong place serves nobody.** A node that was once started alone has a cluster of its own. If at least
+**A node among foreign peers rejects clients.** A node that was once started alone has a cluster of its own. If at least
 as many of its configured peers belong to another cluster as to its own, it has a *conflict* (``conflicting_peers``) and
 its owner does not serve clients. Two single nodes that list each other both wait, because neither can tell whose data
 matters. A larger cluster is not stopped by one such node.

@@ -113,8 +113,8 @@ class Context:
         deadline: The Unix timestamp at which the task fails permanently, or None if it has no deadline.
         headers: The string metadata that was submitted with the task.
         content_type: The content type of the task's payload.
-        order_key: The task's ordering key, or None. A workflow that the task returns runs in the task's position in
-            that order, and must not use the same key.
+        order_key: The task's ordering key, or None. If the task returns a workflow, the task holds this key until
+            the workflow has finished, so the workflow must not use the same key.
         cancelled: Whether the function should stop, because the task was cancelled, timed out or lost its lease, or
             because the worker is exiting.
         lost: Whether this attempt has lost its lease. Another worker may be running the task, and the broker will
