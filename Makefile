@@ -55,7 +55,7 @@ test: $(INSTALLED)  ## run the unit tests, and smoke tests with real brokers and
 # A machine that stalls can fail a test of real processes. RETRY=1 runs the failed tests once more, but only after a
 # complete run (exit status 1). Both runs are printed.
 test-slow: $(INSTALLED)  ## run all other tests: simulations, models, upgrades and real processes [RETRY=1]
-	$(PYTEST) --numprocesses=3 $(SLOW_TESTS) --cache-clear \
+	$(PYTEST) --numprocesses=4 $(SLOW_TESTS) --cache-clear \
 		$(if $(RETRY),|| { test $$? = 1 && $(PYTEST) $(SLOW_TESTS) --last-failed --last-failed-no-failures=none; })
 
 test-all: test test-slow  ## run every test
