@@ -115,7 +115,7 @@ def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: G
         beat.start()
         worker.start()
         eventually("the schedules are stored", lambda: len(client.crons()) == 4, beat)
-        beat.stop()
+        beat.kill()  # beat may still be starting, and SIGTERM does not reliably stop it then
         if kind == "tq":  # first, because the kill loses the spans that the process has buffered
             app.AsyncResult(client.run_cron("killed")).get(WAIT_S)
         runs = [client.run_cron(name) for name in ("unmonitored", "succeeds", "succeeds", "fails")]
