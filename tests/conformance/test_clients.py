@@ -912,7 +912,7 @@ def test_all_goes_on_when_another_node_is_told_to_lead(kind: Kind, nodes: list[B
                 await client.replace_node(leader.name, None)
             with pytest.raises(InvalidRequest, match="no node has heard of n4"):
                 await client.add_node("n4")
-            with pytest.raises(InvalidRequest, match="add another first"):
+            with pytest.raises(InvalidRequest, match="at least 3 voters"):
                 await client.remove_node(leader.name)
             assert (await client.plan_nodes())["steps"] == []
         assert outcomes == ["created"] * 50
