@@ -80,7 +80,7 @@ def test_claims_among_many_types_keep_the_order(data: st.DataObject) -> None:
     pair.apply([c.SessionOpen(w, "w", t, ["a", "b"]) for w, t in ((W1, types[3:5]), (W2, types), (W3, types[::2]))])
     n = seq = 0
     granted: list[tuple[bytes, int, bytes]] = []
-    for _ in range(data.draw(st.integers(2, 8), "rounds")):
+    for _ in range(data.draw(st.integers(2, 8), label="rounds")):
         batch = data.draw(
             st.lists(st.tuples(st.integers(0, 19), st.booleans(), st.sampled_from([150, 10, 200])), max_size=25)
         )
@@ -88,12 +88,12 @@ def test_claims_among_many_types_keep_the_order(data: st.DataObject) -> None:
             [c.Submit([task(n + i, type=types[t], queue="ab"[q], priority=p) for i, (t, q, p) in enumerate(batch)])]
         )
         n += len(batch)
-        for session in data.draw(st.lists(st.sampled_from([W1, W2, W3]), min_size=1, max_size=3), "sessions"):
+        for session in data.draw(st.lists(st.sampled_from([W1, W2, W3]), min_size=1, max_size=3), label="sessions"):
             seq += 1
             granted += pair.apply(
                 [c.Claim(session, seq, data.draw(st.sampled_from([[], ["b", "a"]])), n // 4 + 1)]
             ).granted
-        back = granted[: data.draw(st.integers(0, 3), "back")]
+        back = granted[: data.draw(st.integers(0, 3), label="back")]
         granted = granted[len(back) :]
         pair.apply([c.Report(W1, [[id, fence, int(Outcome.RELEASE), None] for id, fence, _ in back], 0)])
         pair.check()

@@ -380,7 +380,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(data=st.data(), id=ids, step=st.sampled_from([1, 1_000, 60_000, None, 0]), old=st.booleans())
     def cron_ticks(self, data: st.DataObject, id: bytes, step: int | None, old: bool) -> None:
         """What a leader would propose, and what one that is late does."""
-        name = data.draw(st.sampled_from(sorted(self.pair.model.crons.crons)), "schedule")
+        name = data.draw(st.sampled_from(sorted(self.pair.model.crons.crons)), label="schedule")
         cron = self.pair.model.crons.crons[name]
         revision, time = cron["revision"] - (old and step == 1), cron["next"] or 0
         next_ = None if step is None else max(time, self.pair.time_ms) + step
@@ -421,15 +421,15 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(data=st.data(), old=st.booleans(), alone=st.booleans())
     def lease_expires(self, data: st.DataObject, old: bool, alone: bool) -> None:
         """Of a running task, under its fence or an old one of it."""
-        id, task = data.draw(st.sampled_from(self.running()), "running")
+        id, task = data.draw(st.sampled_from(self.running()), label="running")
         self.issue(c.LeasesExpire([[id, self.old_fence(id) if old else task.fence]]), alone)
 
     @precondition(lambda self: self.running())
     @rule(data=st.data(), outcome=st.sampled_from(OUTCOMES))
     def report_late(self, data: st.DataObject, outcome: Outcome) -> None:
         """A worker that lost a task reports while another one runs it."""
-        id, task = data.draw(st.sampled_from(self.running()), "running")
-        body = data.draw(bodies(outcome), "body")
+        id, task = data.draw(st.sampled_from(self.running()), label="running")
+        body = data.draw(bodies(outcome), label="body")
         self.issue(c.Report(task.session, [[id, self.old_fence(id), int(outcome), body]], 0))
 
     def old_fence(self, id: bytes) -> int:
@@ -439,8 +439,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.running())
     @rule(draw=st.integers(0, 2**32 - 1), outcome=st.sampled_from(OUTCOMES), data=st.data())
     def report_running(self, draw: int, outcome: Outcome, data: st.DataObject) -> None:
-        id, task = data.draw(st.sampled_from(self.running()), "running")
-        body = data.draw(bodies(outcome), "body")
+        id, task = data.draw(st.sampled_from(self.running()), label="running")
+        body = data.draw(bodies(outcome), label="body")
         assert task.session is not None
         self.issue(c.Report(task.session, [[id, task.fence, int(outcome), body]], draw))
 
@@ -646,7 +646,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         groups = sorted(self.pair.model.groups.groups)
         members = sorted({member.id for group in self.pair.model.groups.groups.values() for member in group.rows})
         some = st.lists(st.sampled_from(groups + members), min_size=1, max_size=2, unique=True)
-        named = data.draw(some, "groups and members")
+        named = data.draw(some, label="groups and members")
         own = b"groups".ljust(8, b"\0") + (1_000 * self.pair.index + len(self.waiting)).to_bytes(8, "big")
         self.issue(c.Cancel(named, 0) if kind is c.Cancel else kind(own, named), alone)
 
@@ -654,7 +654,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(data=st.data(), kind=st.sampled_from([c.Cancel, c.Cancel, c.Retry, c.Retry, c.RetryAlone, c.Purge]))
     def act_on_parents(self, data: st.DataObject, kind: Any) -> None:
         parents = sorted(id for id, task in self.pair.model.tasks.items() if task.has_children)
-        named = data.draw(st.lists(st.sampled_from(parents), min_size=1, max_size=3, unique=True), "parents")
+        named = data.draw(st.lists(st.sampled_from(parents), min_size=1, max_size=3, unique=True), label="parents")
         own = b"parents".ljust(8, b"\0") + (1_000 * self.pair.index + len(self.waiting)).to_bytes(8, "big")
         self.issue(c.Cancel(named, 0) if kind is c.Cancel else kind(own, named))
 
