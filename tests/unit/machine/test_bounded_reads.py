@@ -53,13 +53,13 @@ def test_large_payloads_shorten_a_page_of_members_that_omits_them():
 
 @pytest.fixture
 def dependent_tasks():
-    """30 tasks with 1,000 parents each. A task in another queue follows each of them."""
+    """30 tasks with 1,000 parents each. A task in another queue precedes each of them."""
     driver = Driver()
     driver.submit(*range(1_000))
     edges = tuple((id_of(n), ON_SUCCESS) for n in range(1_000))
     for n in range(2_000, 2_060, 2):
         driver.submit(n, depends_on=edges, queue="shop")
-        driver.submit(n + 1, queue="hidden")
+        driver.submit(n - 1, queue="hidden")
     return driver
 
 
@@ -73,7 +73,7 @@ def test_many_dependencies_shorten_a_page_of_tasks(dependent_tasks):
 
 
 def test_dependencies_add_up_over_the_pieces_of_a_restricted_list(dependent_tasks, monkeypatch):
-    monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 19)  # every piece ends at a hidden task
+    monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 18)  # every piece ends at a hidden task
     pieces = list_seen(lambda: dependent_tasks.txn, {}, 1_000, None, Queues(("shop",)))
     with pytest.raises(StopIteration) as end:  # noqa: PT012 - the generator returns the page
         while True:
