@@ -88,7 +88,7 @@ class Promise(Shared, Generic[R]):
         """Prepare a request for the promise's value. Await it, or call its ``result()`` in a ``def`` function.
 
         Args:
-            question: A serializable value, such as a prompt, to show to whoever completes the promise.
+            question: A serializable value, such as a prompt, for the person or service that completes it.
             key: A string that identifies the request, such as an order ID. All callers with the same key share one
                 value, which may be supplied before anyone waits for it. Without a key, each call is a separate request.
 

@@ -242,7 +242,7 @@ class Process:
                 logged = reason
 
     async def _wait(self, peers: Peers, until: Wait, obstacle: Callable[[], str | None]) -> None:
-        """Reject clients with the reason until ``until`` returns or the process is told to stop."""
+        """Reject clients with the reason until ``until`` returns or shutdown is requested."""
         waiting = Unformed(
             self.config,
             self.clock,
@@ -262,7 +262,7 @@ class Process:
             nursery.cancel_scope.cancel()
 
     async def serve_group(self) -> bool:
-        """Serve as a member until the process is told to stop, or its peers turn out to belong to another cluster.
+        """Serve as a member until shutdown is requested, or its peers turn out to belong to another cluster.
 
         Returns True, without having served, if the node was removed from its cluster.
         """

@@ -164,7 +164,7 @@ class Addresses:
         return not search.tried.issuperset([*self._known, *self._members])
 
     def pause(self) -> None:
-        """Discard the failed attempts, because the pinned cluster can return while nobody tries to connect."""
+        """Discard the failed attempts, because the pinned cluster can return while the client is idle."""
         if self._search is not None:
             self._search = Search(self._search.since_ms)
 

@@ -159,7 +159,7 @@ def _statement_for(cursor: Any) -> str:
 def _session_finder(scoped: Any) -> Callable[[], Any]:
     """Return a function that finds the session of a scoped session in which a submission belongs.
 
-    A coroutine or thread that inherits the block can have a scope without a session. Nobody would commit a new session
+    A coroutine or thread that inherits the block can have a scope without a session. No code would commit a new one
     there, so it uses the session of the scope that opened the block.
     """
     scope = getattr(scoped.registry, "scopefunc", threading.get_ident)
