@@ -16,8 +16,8 @@ HOSTS ?=
 RETRY ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
-FAST_TESTS := tests/unit tests/test_layers.py tests/cluster/test_readme.py tests/cluster/test_app.py
-FAILOVER_TEST := tests/cluster/test_three_nodes.py::test_the_leader_dies_and_what_was_accepted_is_done
+FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/test_readme.py tests/integration/cluster/test_app.py
+FAILOVER_TEST := tests/integration/cluster/test_three_nodes.py::test_the_leader_dies_and_what_was_accepted_is_done
 SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all of tq.
@@ -70,9 +70,10 @@ format: $(INSTALLED)  ## format the code and apply the linter's automatic fixes
 	$(BIN)/python -m ruff format .
 
 pages: $(INSTALLED)  ## regenerate the reference pages in docs/ and tq.proto
-	$(BIN)/python -m tq.cli.reference docs/cli.md docs/configuration.md
-	$(BIN)/python -m tests.unit.protocol.vectors
-	$(BIN)/python -m tests.unit.web.protoset
+	$(BIN)/python -m tests.tools.docs.cli_reference docs/cli.md docs/configuration.md
+	$(BIN)/python -m tests.tools.docs.protocol_vectors
+	$(BIN)/python -m tests.tools.docs.protoset
+	$(BIN)/python -m tests.tools.docs.state_diagram
 
 docs: $(DOCS)/.installed  ## build the documentation site in build/docs/site; fails on broken links
 	$(DOCS)/bin/python docs/site/build.py
@@ -87,37 +88,37 @@ bench: $(INSTALLED)  ## run the benchmarks and update docs/performance.md [NODES
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
 
 bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=tasks or steps]; needs redis-server, rabbitmq-server, PostgreSQL, npm
-	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/peers/python.py)"
-	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/peers/requirements.txt
+	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
+	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64
-	$(PEERS)/bin/python -m tests.peers $(PART) --output docs/performance.md
+	$(PEERS)/bin/python -m tests.tools.peers $(PART) --output docs/performance.md
 
 torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
-	$(BIN)/python -m tests.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \
+	$(BIN)/python -m tests.tools.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \
 		$(if $(HOSTS),--hosts)
 
 sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUNS=count] [SEED=first] [KIND=cluster]
-	$(BIN)/python -m tests.sim --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
+	$(BIN)/python -m tests.simulation.cluster --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
 		$(addprefix --kind ,$(KIND))
 
 soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MINUTES=10] [NODES=3] [RATE=tasks per second]
-	$(BIN)/python -m tests.soak --nodes $(NODES) --minutes $(MINUTES) $(if $(RATE),--rate $(RATE))
+	$(BIN)/python -m tests.tools.soak --nodes $(NODES) --minutes $(MINUTES) $(if $(RATE),--rate $(RATE))
 
 mutants: $(INSTALLED)  ## run mutation tests on a copy of the code, and show which tests catch each mutation [MINUTES=10]
-	$(BIN)/python -m tests.mutants --minutes $(MINUTES)
+	$(BIN)/python -m tests.tools.mutants --minutes $(MINUTES)
 
 powerloss: $(INSTALLED)  ## simulate a power loss at each sync of a real store, and check recovery
-	$(BIN)/python -m tests.powerloss
+	$(BIN)/python -m tests.system.powerloss
 
 containers: $(INSTALLED)  ## build the image and test deploy/ in containers; needs root [BASE=an image with Python]
-	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v tests/deploy/test_composition.py tests/deploy/test_one_machine.py tests/deploy/test_three_machines.py
+	TQ_CONTAINERS=1 $(if $(BASE),TQ_BASE=$(BASE)) $(BIN)/python -m pytest -v tests/system/deploy/test_composition.py tests/system/deploy/test_one_machine.py tests/system/deploy/test_three_machines.py
 
 celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both tq and Redis; needs redis-server
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/celery_guide/requirements.txt
-	TQ_CELERY_GUIDE=1 $(BIN)/python -m pytest tests/celery_guide
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/integration/celery_guide/requirements.txt
+	TQ_CELERY_GUIDE=1 $(BIN)/python -m pytest tests/integration/celery_guide
 
 release: $(INSTALLED)  ## build the packages in dist/, and test them with each installed Python version
-	$(BIN)/python -m tests.release
+	$(BIN)/python -m tests.tools.release
 
 clean:  ## remove the virtual environment, build output and tool caches
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -29,7 +29,7 @@ from typing import BinaryIO
 import psutil
 
 from cluster import spec
-from cluster.links import Links
+from cluster.proxy_process import Links
 from cluster.spec import ClusterSpec
 from tq import Client
 from tq.bench.processes import TQ, signals_held
@@ -135,14 +135,14 @@ class Node(Managed):
 
 class Cluster:
     """All of it. ``carrier``: through it the nodes reach each other if they are to
-    be cut off (``cluster/links.py``)."""
+    be cut off (``cluster/proxy_process.py``)."""
 
     def __init__(self, cluster: ClusterSpec) -> None:
         self.spec = cluster
         self.nodes = [Node(cluster, node.id) for node in cluster.nodes]
         self.links = Links.of(cluster)
         mark = str(self.links.path)
-        self.carrier = Managed("links", [sys.executable, "-m", "cluster.links", mark], mark, cluster.folder)
+        self.carrier = Managed("links", [sys.executable, "-m", "cluster.proxy_process", mark], mark, cluster.folder)
 
     def node(self, name: str) -> Node:
         """By its id, or ``leader``. Raises ConfigError, UpFailed."""

@@ -7,12 +7,12 @@ import signal
 
 import pytest
 
-from tests.completeness import CompletenessCheck
+from tests.support.completeness import CompletenessCheck
 from tq.bench import processes
 
 LONGEST_MODULES = (
-    "tests/cluster/test_torture.py",
-    "tests/sim/test_cluster_random.py",
+    "tests/integration/cluster/test_torture.py",
+    "tests/simulation/cluster/test_cluster_random.py",
 )
 """These modules start first, so that no worker is still busy with one when the other workers have finished."""
 

@@ -11,22 +11,19 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from tq import moved
+from tq import _compat
 
 if TYPE_CHECKING:
     from tq.app.app import App
-    from tq.app.completed import as_completed
+    from tq.app.as_completed import as_completed
+    from tq.app.durable.sleep import sleep
+    from tq.app.durable.step import step
     from tq.app.handle import TaskHandle
-    from tq.app.steps.sleeping import sleep
-    from tq.app.steps.step import step
+    from tq.app.serialization.codecs import Codec, JsonCodec
     from tq.app.task import AsyncTask, BoundTask, Task
-    from tq.app.values.codecs import Codec, JsonCodec
     from tq.app.workflows.handles import GroupHandle, WorkflowHandle
     from tq.app.workflows.workflow import Group, Workflow, group
-    from tq.client.asynchronous import AsyncClient, AsyncEvents, AsyncSession
-    from tq.client.blocking import Client, Events, Session
-    from tq.client.cron_verbs import CronInfo, CronSpec
-    from tq.client.group_verbs import GroupInfo, GroupSpec
+    from tq.client.async_client import AsyncClient, AsyncEvents, AsyncSession
     from tq.client.middleware import ClientMiddleware
     from tq.client.models import (
         Attempt,
@@ -43,7 +40,10 @@ if TYPE_CHECKING:
         TaskInfo,
         WorkerInfo,
     )
+    from tq.client.operations.groups import GroupInfo, GroupSpec
+    from tq.client.operations.schedules import CronInfo, CronSpec
     from tq.client.specs import After, Debounce, Priority, Retry, TaskSpec, Unique
+    from tq.client.sync_client import Client, Events, Session
     from tq.errors import (
         Backpressure,
         BatchRefused,
@@ -75,9 +75,9 @@ if TYPE_CHECKING:
         WaitTimeout,
     )
     from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped
-    from tq.worker.asked import resource
     from tq.worker.context import Context, current
     from tq.worker.middleware import Middleware, Outcome
+    from tq.worker.resource_marker import resource
 
 __all__ = [
     "After",
@@ -166,14 +166,14 @@ __all__ = [
 
 _HOMES = {
     "tq.app.app": ("App",),
-    "tq.app.values.codecs": (
+    "tq.app.serialization.codecs": (
         "Codec",
         "JsonCodec",
     ),
-    "tq.app.completed": ("as_completed",),
+    "tq.app.as_completed": ("as_completed",),
     "tq.app.handle": ("TaskHandle",),
-    "tq.app.steps.sleeping": ("sleep",),
-    "tq.app.steps.step": ("step",),
+    "tq.app.durable.sleep": ("sleep",),
+    "tq.app.durable.step": ("step",),
     "tq.app.task": (
         "AsyncTask",
         "BoundTask",
@@ -188,21 +188,21 @@ _HOMES = {
         "GroupHandle",
         "WorkflowHandle",
     ),
-    "tq.client.asynchronous": (
+    "tq.client.async_client": (
         "AsyncClient",
         "AsyncEvents",
         "AsyncSession",
     ),
-    "tq.client.blocking": (
+    "tq.client.sync_client": (
         "Client",
         "Events",
         "Session",
     ),
-    "tq.client.cron_verbs": (
+    "tq.client.operations.schedules": (
         "CronInfo",
         "CronSpec",
     ),
-    "tq.client.group_verbs": (
+    "tq.client.operations.groups": (
         "GroupInfo",
         "GroupSpec",
     ),
@@ -266,7 +266,7 @@ _HOMES = {
         "Snooze",
         "Stopped",
     ),
-    "tq.worker.asked": ("resource",),
+    "tq.worker.resource_marker": ("resource",),
     "tq.worker.context": (
         "Context",
         "current",
@@ -278,7 +278,7 @@ _HOMES = {
 }
 _HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
 
-sys.meta_path.append(moved.OldPaths())
+sys.meta_path.append(_compat.OldPathFinder())
 
 
 def __getattr__(name: str) -> Any:

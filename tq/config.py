@@ -24,9 +24,10 @@ from typing import Any, Final, Literal
 import attrs
 import cattrs
 
-from tq import limits, saved
-from tq.command_line import command
+from tq import limits
 from tq.errors import ConfigError
+from tq.util import user_files
+from tq.util.shell_quote import command
 
 
 def _key(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
@@ -658,7 +659,7 @@ class Config:
     def asks_for_keys(self) -> bool:
         """Of clients and workers. By itself as soon as one of them may be on another machine, wherever it connects;
         what the name in ``node.listen`` stands for is seen when the socket is opened
-        (``tq/broker/listeners/addresses.py``)."""
+        (``tq/broker/server/addresses.py``)."""
         if self.auth.required != "auto":
             return self.auth.required != "false"
         return not is_loopback(self.node.listen) or not all(is_here(entry.client) for entry in self.cluster.peers)
@@ -719,7 +720,7 @@ def read_private(key: str, file: str) -> bytes:
     """
     path = Path(file)
     try:
-        data = saved.read(path)
+        data = user_files.read(path)
         exposed = why_exposed(key, file)
     except OSError as error:
         raise ConfigError(f'{key} = "{path}" cannot be read: {error.strerror}') from error
@@ -861,7 +862,7 @@ def _parsed(text: str) -> dict[str, Any]:
 
 def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, str], problems: list[str]) -> None:
     try:
-        text = saved.text(path)
+        text = user_files.text(path)
         document = _parsed(text.replace("\r\n", "\n").replace("\r", "\n"))
     except FileNotFoundError:
         raise ConfigError(f"no configuration file {path}: tq config init writes one") from None

@@ -11,7 +11,7 @@ import reprlib
 from sys import maxsize
 from typing import Any, ClassVar, Literal
 
-from tq.leaks import key_in, masked
+from tq.util.redact import key_in, masked
 
 Fault = Literal["caller", "broker", "cluster"]
 SHOWN_CHARS_MAX = 80  # of a value, in a message

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tq import cbor, errors
+from tq import errors
 from tq.errors import ERRORS, InvalidRequest, NotLeader, TqError, from_wire, to_wire
+from tq.model import cbor
 
 CODES = {
     "INTERNAL", "PROTOCOL", "INVALID", "UNSUPPORTED", "TOO_LARGE", "NOT_FOUND", "CONFLICT", "INVALID_STATE", "STALE",

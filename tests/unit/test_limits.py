@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tq import cbor, limits, spec
+from tq import limits
+from tq.model import cbor, task_spec
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
 
@@ -17,9 +18,9 @@ def test_the_largest_task_fits_one_submit_and_one_grant() -> None:
     payload = bytes(limits.PAYLOAD_BYTES_MAX)
     headers = (("h", "v" * (limits.HEADERS_BYTES_MAX - 1)),)
     tags = tuple("é" * (limits.TAG_CHARS_MAX - 2) + f"{n:02}" for n in range(limits.TAGS_MAX))
-    task = spec.Spec(ID, "t" * 128, payload, "q" * 128, 255, headers=headers, tags=tags, idempotency_key="é" * 256)
-    raw = spec.encode(task)
-    assert spec.parse(raw) == task
+    task = task_spec.Spec(ID, "t" * 128, payload, "q" * 128, 255, headers=headers, tags=tags, idempotency_key="é" * 256)
+    raw = task_spec.encode(task)
+    assert task_spec.parse(raw) == task
     assert len(raw) <= limits.SPEC_BYTES_MAX
     assert len(encode(m.SubmitTask(1, [raw]))) < limits.FRAME_BYTES_MAX
     grant = [raw, 1, 0, 1 << 62, 30_000, 1, 1]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.archives import unpack_all
+from tests.support.archives import unpack_all
 
 ROOT = Path(__file__).parents[2]
 ENVIRON = {"PATH": os.environ["PATH"], "GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1"}

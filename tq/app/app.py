@@ -10,33 +10,33 @@ from contextlib import contextmanager
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from tq.app.async_bridge import AsyncClients, here, in_thread
 from tq.app.crons import CronOptions, Crons
 from tq.app.crons import T as AnyTask
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
-from tq.app.loops import AsyncClients, here, in_thread
+from tq.app.import_paths import Shared, name_of, place_of
+from tq.app.invoke import handler_of
 from tq.app.options import DECLARED, RUNS, TaskOptions, check_names, gives_up
 from tq.app.promise import Promise, PromiseOptions
-from tq.app.references import Shared, name_of, place_of
-from tq.app.running import handler_of
+from tq.app.serialization.codecs import Codec, JsonCodec
 from tq.app.streams import Teller
 from tq.app.task import AsyncTask, Task
-from tq.app.values.codecs import Codec, JsonCodec
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow
-from tq.client.blocking import TIMEOUT_DEFAULT, Client, brokers_default
-from tq.client.cron_verbs import CronSpec
-from tq.client.forks import told_of_forks
+from tq.client.fork_safety import told_of_forks
 from tq.client.ids import TaskId, to_bytes
-from tq.client.kept import SUBMITS, awaiting, outbox_here
 from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted, TaskInfo
-from tq.dial.access import Key, Pins
+from tq.client.operations.outbox import SUBMITS, awaiting, outbox_here
+from tq.client.operations.schedules import CronSpec
+from tq.client.sync_client import TIMEOUT_DEFAULT, Client, brokers_default
 from tq.errors import ConfigError, InvalidRequest, InvalidState
+from tq.net.options import Key, Pins
 from tq.worker.handlers import Executor, Handlers, adding
 
 if TYPE_CHECKING:
-    from tq.client.asynchronous import AsyncClient
+    from tq.client.async_client import AsyncClient
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -514,7 +514,7 @@ class App(Shared):
 
     async def __aenter__(self) -> Self:
         """Open an ``AsyncClient`` for the current event loop. Leaving the block closes it."""
-        from tq.client.asynchronous import AsyncClient
+        from tq.client.async_client import AsyncClient
 
         await self._async_clients.enter(AsyncClient(self._brokers, **self.access, **self._client_options))
         return self

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from tq.app.values.annotations import signature_of
+from tq.app.serialization.annotations import signature_of
 from tq.errors import InvalidRequest
 
 NOTHING: Final = inspect.Parameter.empty

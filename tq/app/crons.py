@@ -12,7 +12,7 @@ import attrs
 
 from tq.app.options import check_names
 from tq.app.task import BoundTask
-from tq.client.cron_verbs import CronSpec, Misfire, Overlap, plan_of, without_sense
+from tq.client.operations.schedules import CronSpec, Misfire, Overlap, plan_of, without_sense
 from tq.client.specs import TaskSpec
 from tq.errors import ConfigError, InvalidRequest, PayloadTooLarge
 

@@ -7,16 +7,16 @@ from functools import cached_property
 from typing import Any
 
 from tq.app.arguments import Parameters
-from tq.app.values.annotations import Signed
-from tq.app.values.codecs import Codec, Hints, JsonCodec
-from tq.app.values.hints import hints_of
-from tq.app.values.listing import stream_of
-from tq.app.values.typed import listed, promise_of
+from tq.app.serialization.annotations import Signed
+from tq.app.serialization.codecs import Codec, Hints, JsonCodec
+from tq.app.serialization.list_types import stream_of
+from tq.app.serialization.type_hints import hints_of
+from tq.app.serialization.typed_json import listed, promise_of
 from tq.app.workflows.workflow import value_hint
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import Fatal
-from tq.worker.asked import asked
 from tq.worker.handlers import returns_coroutine
+from tq.worker.resource_marker import asked
 
 
 class BadArguments(Fatal):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from tq.app.references import Shared
+from tq.app.import_paths import Shared
 from tq.app.streams import Stream
 from tq.client.models import Explanation, Submitted, TaskInfo
 from tq.errors import (
@@ -18,15 +18,15 @@ from tq.errors import (
     TaskSkipped,
     TqError,
 )
-from tq.loops import loop_here
-from tq.words import KEY_HEADER, QUESTION_HEADERS, end_error
+from tq.model.enums import KEY_HEADER, QUESTION_HEADERS, end_error
+from tq.util.event_loop import loop_here
 from tq.worker.context import waiting
 
 if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.definition import Definition
-    from tq.client.asynchronous import AsyncEvents
-    from tq.client.blocking import Events
+    from tq.client.async_client import AsyncEvents
+    from tq.client.sync_client import Events
 
 T = TypeVar("T")
 Decode = Callable[[TaskInfo], Any]
@@ -103,13 +103,13 @@ class TaskHandle(Shared, Generic[T]):
             NotFound: The task is unknown, or the task or its result is no longer retained.
             BrokerUnavailable: No broker responded.
         """
-        from tq.app.steps import awaiting
+        from tq.app.durable import await_tasks
 
-        function = None if loop_here() else awaiting.gives_way()
+        function = None if loop_here() else await_tasks.gives_way()
         if function is None:
             return self.result_here(timeout)
         self._raise_refusal()
-        found: T = awaiting.result_of(function, self, timeout)
+        found: T = await_tasks.result_of(function, self, timeout)
         return found
 
     def status(self) -> TaskInfo:
@@ -231,13 +231,13 @@ class TaskHandle(Shared, Generic[T]):
 
     async def aresult(self, timeout: float | None = None) -> T:
         """Wait up to ``timeout`` seconds for the task's result, on trio or asyncio. See ``result``."""
-        from tq.app.steps import awaiting
+        from tq.app.durable import await_tasks
 
-        function = awaiting.gives_way()
+        function = await_tasks.gives_way()
         if function is None:
             return await self.aresult_here(timeout)
         self._raise_refusal()
-        found: T = await awaiting.aresult_of(function, self, timeout)
+        found: T = await await_tasks.aresult_of(function, self, timeout)
         return found
 
     async def astatus(self) -> TaskInfo:

@@ -6,9 +6,9 @@ import difflib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Literal, Protocol, TypedDict
 
-from tq.app.values.codecs import Codec
+from tq.app.serialization.codecs import Codec
 from tq.client.specs import TaskSpec
-from tq.client.tasks import Debounce, EachSubmit, OneSubmit, Unique
+from tq.client.task_records import Debounce, EachSubmit, OneSubmit, Unique
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import parts_of
 from tq.worker.handlers import GivesUp

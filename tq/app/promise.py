@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar
 from tq import limits
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
+from tq.app.import_paths import Shared, place_of
 from tq.app.options import check_names
-from tq.app.references import Shared, place_of
+from tq.app.serialization.codecs import JsonCodec
+from tq.app.serialization.json_schema import schema_of
 from tq.app.task import BoundTask
-from tq.app.values.codecs import JsonCodec
-from tq.app.values.schemas import schema_of
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidState
-from tq.words import ANSWER_HEADER, KEY_HEADER
+from tq.model.enums import ANSWER_HEADER, KEY_HEADER
 
 if TYPE_CHECKING:
     from tq.app.app import App

@@ -1,7 +1,7 @@
 """What a task says while it runs, for who listens at the moment: ``current().stream(part)``, ``handle.stream()``.
 
-A thread of its own tells the parts (``tq/client/streams.py``), so no handler waits: what is more than PENDING_BYTES is
-dropped.
+A thread of its own tells the parts (``tq/client/operations/streams.py``), so no handler waits: what is more than
+PENDING_BYTES is dropped.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from tq import limits
-from tq.app.asking import Request, Requests, arun, run
-from tq.client.forks import told_of_forks
-from tq.client.streams import END, Part, StreamPage, from_word, to_word
+from tq.app.effects import Request, Requests, arun, run
+from tq.client.fork_safety import told_of_forks
+from tq.client.operations.streams import END, Part, StreamPage, from_word, to_word
 from tq.errors import PayloadTooLarge, TqError
 from tq.worker.context import Context
 
 if TYPE_CHECKING:
     from tq.app.app import App
-    from tq.app.values.codecs import Codec
+    from tq.app.serialization.codecs import Codec
 
 PENDING_BYTES: Final = limits.EAR_BYTES_MAX
 MESSAGE_BYTES: Final = limits.MIB  # or one part

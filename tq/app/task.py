@@ -10,19 +10,19 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
 from tq.app.definition import Definition
+from tq.app.durable.early_submits import note
+from tq.app.durable.step_keys import submit_key, task_key
 from tq.app.handle import TaskHandle
+from tq.app.import_paths import Shared, place_of
 from tq.app.options import KEYS, SUBMITTED, Options, check_names, fields, merged, tags_of
-from tq.app.references import Shared, place_of
-from tq.app.steps.keys import submit_key, task_key
-from tq.app.steps.noted import note
 from tq.app.workflows.nodes import Node
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
-from tq.client.sense import warn_of
+from tq.client.option_conflicts import warn_of
 from tq.client.specs import SpecTemplate, TaskSpec, encode
 from tq.errors import BatchRefused, InvalidRequest, PayloadTooLarge
-from tq.spec import parse
+from tq.model.task_spec import parse
 from tq.worker.context import CURRENT, Context
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ class BoundTask(Shared, Generic[P, R]):
             handles = add.submit_many([(1, 2), {"a": 3, "b": 4}])
             ```
         """
-        from tq.app.steps.submits import submit_many
+        from tq.app.durable.submits import submit_many
 
         return self._handles(submit_many(self.app, self._specs(calls), atomic=atomic))
 
@@ -167,7 +167,7 @@ class BoundTask(Shared, Generic[P, R]):
 
     async def asubmit_many(self, calls: Iterable[Call], *, atomic: bool = False) -> list[TaskHandle[R]]:
         """Submit many calls from a coroutine. The arguments, result and exceptions are those of ``submit_many``."""
-        from tq.app.steps.submits import asubmit_many
+        from tq.app.durable.submits import asubmit_many
 
         return self._handles(await asubmit_many(self.app, self._specs(calls), atomic=atomic))
 

@@ -1,5 +1,5 @@
 """How a client's key is written, and known again. What it may do stands in the
-cluster's state (``tq/machine/access/keyring.py``).
+cluster's state (``tq/statemachine/access/keyring.py``).
 
 A key is ``tq_`` and 12 characters of an id, ``_`` and 43 of a secret, and 6 of a checksum of all before
 it. So a damaged one is told before anything is sent, and scanners find one that has leaked. Its
@@ -21,7 +21,7 @@ from typing import Any, Final
 import attrs
 
 from tq.errors import InvalidRequest
-from tq.world import Random
+from tq.system import Random
 
 PREFIX: Final = "tq_"
 ID_CHARS: Final = 12

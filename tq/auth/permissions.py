@@ -1,6 +1,6 @@
 """What a key may do: permissions, the roles that are names for several, and the queues that it is bound to.
 
-Which request needs which permission stands in the table of ``tq/broker/access/rights.py``.
+Which request needs which permission stands in the table of ``tq/broker/authz/policy.py``.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterator
 
 from tq import Client
-from tq.bench.bed import Bed
 from tq.bench.processes import Broker, ProcessFailed
 from tq.bench.tasks import NOOP
+from tq.bench.testbed import Bed
 
 WORKERS = 2
 SLOTS = 500

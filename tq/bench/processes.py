@@ -28,7 +28,7 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Self
 
-from tq.world import RealRandom
+from tq.system import RealRandom
 
 TQ = [sys.executable, "-c", "import sys; from tq.cli.main import main; sys.exit(main())"]
 READY_SECONDS_MAX = 30.0

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import attrs
 
-from tq.bench.facts import Facts
-from tq.bench.measure import Line, shown
+from tq.bench.host_info import Facts
+from tq.bench.measurements import Line, shown
 
 BEGIN = "<!-- bench: begin (written by make bench) -->"
 END = "<!-- bench: end -->"

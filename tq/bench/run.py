@@ -15,8 +15,8 @@ from pathlib import Path
 
 import attrs
 
-from tq.bench import facts, report
-from tq.bench.measure import Line
+from tq.bench import host_info, report
+from tq.bench.measurements import Line
 from tq.bench.processes import ProcessFailed, end_on_sigterm
 from tq.bench.scenarios import FULL, ONE_NODE_ONLY, OWN_TABLE, QUICK, SCENARIOS, Scale
 from tq.errors import TqError
@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> int:
         )
         return 2
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder:
-        machine = facts.gather(Path(folder))
+        machine = host_info.gather(Path(folder))
     print("\n".join(machine.lines()), file=sys.stderr, flush=True)
     scale = attrs.evolve(QUICK if options.quick else FULL, nodes=options.nodes)
     if options.seconds is not None:
@@ -73,7 +73,7 @@ def measure(names: Sequence[str], scale: Scale, say: Callable[[str], None], roun
     rounds: of each scenario; the lines of the best are kept, because a busy machine only takes away.
     """
     lines: list[Line] = []
-    others = facts.Others()
+    others = host_info.Others()
     for name in names:
         found: list[list[Line]] = []
         for _ in range(rounds):

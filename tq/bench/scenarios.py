@@ -17,16 +17,17 @@ from pathlib import Path
 import attrs
 
 from tq import TaskSpec, limits
-from tq.bench import apply, facts, failover, features
+from tq.bench import apply_cost as bench_apply_cost
+from tq.bench import failover, feature_costs, host_info
 from tq.bench.app_tasks import call
-from tq.bench.bed import OVERTIME_SECONDS, Bed, Load
-from tq.bench.decoy import Decoy
-from tq.bench.guarded import GuardedBed, can_make_certificates
-from tq.bench.measure import Line, spread
+from tq.bench.measurements import Line, spread
+from tq.bench.null_listener import Decoy
+from tq.bench.preauth_load import KINDS
 from tq.bench.processes import TQ, Process, ProcessFailed, free_ports
-from tq.bench.strangers import KINDS
 from tq.bench.tasks import MILLISECOND, NOOP, NOOP_THREAD, UNHANDLED
-from tq.world import RealClock
+from tq.bench.testbed import OVERTIME_SECONDS, Bed, Load
+from tq.bench.tls_testbed import GuardedBed, can_make_certificates
+from tq.system import RealClock
 
 WORKERS = 2
 SLOTS = 500
@@ -212,7 +213,7 @@ def work(bed: Bed, scale: Scale, type: str, feeders: int = 1, kind: str = "feed"
     time.sleep(seconds * 3 / 4)
     done, spent = bed.counts()["completed"] - first, [b - a for a, b in zip(used, cpu(pids), strict=True)]
     took = time.monotonic() - begun
-    memory = max(facts.memory_mb(worker.pid)[0] for worker in bed.workers)
+    memory = max(host_info.memory_mb(worker.pid)[0] for worker in bed.workers)
     loads = bed.finish(feeding, seconds)
     slowest = max(loads, key=lambda load: load.p99_ms)
     broker_us, *rest_us = [seconds * 1e6 / done for seconds in spent]
@@ -220,14 +221,14 @@ def work(bed: Bed, scale: Scale, type: str, feeders: int = 1, kind: str = "feed"
 
 
 def cpu(pids: Sequence[int]) -> list[float]:
-    return [facts.processor_seconds(pid) for pid in pids]
+    return [host_info.processor_seconds(pid) for pid in pids]
 
 
 def s5(scale: Scale) -> Iterator[Line]:
     """Real worker processes under a generator that submits hundreds."""
     with Bed(scale.nodes) as bed:
         bed.start_workers(WORKERS, SLOTS)
-        at_rest_mb = facts.memory_mb(bed.workers[0].pid)
+        at_rest_mb = host_info.memory_mb(bed.workers[0].pid)
         run = work(bed, scale, NOOP)
         syncs = bed.syncs()
     yield Line(
@@ -276,7 +277,7 @@ def s6(scale: Scale) -> Iterator[Line]:
             bed.fill(count - held, NOOP)
             held = count
             time.sleep(SETTLE_SECONDS)  # the last checkpoint
-            anonymous, resident = facts.memory_mb(bed.broker.pid)
+            anonymous, resident = host_info.memory_mb(bed.broker.pid)
             note = f"resident {resident:.0f} MB, with the store's mapped pages"
             yield Line(
                 "S6",
@@ -333,8 +334,10 @@ def s9(scale: Scale) -> Iterator[Line]:
 
 def apply_cost(scale: Scale) -> Iterator[Line]:
     """The machine and the store alone, without broker, journal and wire."""
-    with apply.stores() as stores:
-        figures = apply.best(apply.Bench(stores["lmdb"], RealClock().monotonic_s), scale.apply_tasks)
+    with bench_apply_cost.stores() as stores:
+        figures = bench_apply_cost.best(
+            bench_apply_cost.Bench(stores["lmdb"], RealClock().monotonic_s), scale.apply_tasks
+        )
     note = " · ".join(f"{kind} {figure:.1f}" for kind, figure in figures.items())
     total = sum(figure for kind, figure in figures.items() if kind != "session")
     yield Line("apply", "submit, claim and report of a task", total, "µs", 20, "lower", note)
@@ -342,7 +345,7 @@ def apply_cost(scale: Scale) -> Iterator[Line]:
 
 def features_cost(scale: Scale) -> Iterator[Line]:
     """The leader's processor time for a task, by what the task has."""
-    for what, us in features.costs(scale.featured):
+    for what, us in feature_costs.costs(scale.featured):
         yield Line("features", what, us, "µs", None, "lower", is_headline=True)
 
 
@@ -438,7 +441,7 @@ def browsers(scale: Scale) -> Iterator[Line]:
         term, said = bed.client.stats()["raft"]["term"], ""
         rates: tuple[list[float], list[float]] = ([], [])
         for turn in range(2 * TURNS):
-            argv = [sys.executable, "-m", "tq.bench.browsers", "--address", address]
+            argv = [sys.executable, "-m", "tq.bench.web_ui_load", "--address", address]
             argv += ["--count", str(BROWSERS), "--seconds", str(seconds + SETTLE_SECONDS)]
             people = bed.ground.process(f"people-{turn}", argv)
             if turn % 2:
@@ -459,7 +462,7 @@ def browsers(scale: Scale) -> Iterator[Line]:
 def _beside(bed: Bed, seconds: float, kind: str, count: int, address: str) -> tuple[float, float]:
     """What is submitted while so many strangers come to ``address``."""
     loads = bed.prepare("many", seconds, batch=100, type=UNHANDLED)
-    argv = [sys.executable, "-m", "tq.bench.strangers", kind, "--address", address]
+    argv = [sys.executable, "-m", "tq.bench.preauth_load", kind, "--address", address]
     argv += ["--count", str(count), "--seconds", str(seconds + LEAD_SECONDS)]
     crowd = bed.ground.process("strangers", argv)
     crowd.start()

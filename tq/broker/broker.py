@@ -24,37 +24,37 @@ from typing import Any, Final
 
 import structlog
 
-from tq.broker.access.authentication import KEYS_USED, WHO_NONE, AdminKeys, Authentication, Who, no_admin_keys
-from tq.broker.access.key_watch import KeyWatch
-from tq.broker.asker import Asker
-from tq.broker.connection import Connection
-from tq.broker.context import NodeContext, Send
-from tq.broker.forwarding import notices
-from tq.broker.forwarding.notices import Notice
-from tq.broker.forwarding.other_nodes import OtherNodes
-from tq.broker.forwarding.relay import WayBack
-from tq.broker.forwarding.routing import Leader, Routing
+from tq.broker.authn.authentication import KEYS_USED, WHO_NONE, AdminKeys, Authentication, Who, no_admin_keys
+from tq.broker.authn.key_expiry import KeyWatch
+from tq.broker.cluster import notices
+from tq.broker.cluster.format_gate import KEY as FORMATS_KEY
+from tq.broker.cluster.notices import Notice
+from tq.broker.cluster.relay import WayBack
+from tq.broker.cluster.remote_nodes import OtherNodes
+from tq.broker.core.background import InlineWork, LongWork
+from tq.broker.core.connection import Connection
+from tq.broker.core.context import NodeContext, Send
+from tq.broker.core.deadlines import Deadlines
+from tq.broker.core.framing import TURN_S, answer_requests
+from tq.broker.core.periodic import LIMITS_MS, PERIOD_MS, REST_MS
+from tq.broker.core.requester import Asker
+from tq.broker.core.routing import Leader, Routing
 from tq.broker.handlers.dispatch import Dispatch
-from tq.broker.leader.formats import KEY as FORMATS_KEY
 from tq.broker.leader.leadership import Leadership
-from tq.broker.leader.services.service import LIMITS_MS, PERIOD_MS, REST_MS
-from tq.broker.listeners.framing import TURN_S, answer_requests
-from tq.broker.long_work import InlineWork, LongWork
-from tq.broker.node.applier import LogEntry
-from tq.broker.node.deadlines import Deadlines
-from tq.broker.node.replica import Replica
-from tq.broker.statistics.statistics import Statistics
-from tq.broker.statistics.status import Status
+from tq.broker.replica.applier import LogEntry
+from tq.broker.replica.replica import Replica
+from tq.broker.stats.counters import Statistics
+from tq.broker.stats.node_status import Status
 from tq.config import Config
-from tq.machine.answers import Applied
 from tq.protocol import messages as m
 from tq.protocol.connection import State
 from tq.raft.node import Node
-from tq.raft.reads import ReadEnd
+from tq.raft.read_index import ReadEnd
 from tq.raft.transport.frames import CHANNEL_FORWARD
+from tq.statemachine.results import Applied
 from tq.store.store import Store
 from tq.store.txn import ReadTxn
-from tq.world import Clock, Disk, Random
+from tq.system import Clock, Disk, Random
 
 REMOVED_DRAIN_MS: Final = 1_000
 """How long a removed node keeps a connection open for the responses to relayed requests."""

@@ -20,43 +20,44 @@ from typing import Any
 import structlog
 import trio
 
-from tq import limits, logs, revision
+from tq import limits, revision
 from tq.auth.permissions import ALL_QUEUES, Permission, Queues
-from tq.broker.access.principal import Principal
-from tq.broker.admin_file import AdminFile
+from tq.broker.authn.admin_key_file import AdminFile
+from tq.broker.bootstrap_responder import Unformed
 from tq.broker.broker import Broker, alone
-from tq.broker.copies.snapshot_installing import unfinished
-from tq.broker.forwarding.roster import Roster
-from tq.broker.leader.services import service
-from tq.broker.listeners import addresses, health, listen
-from tq.broker.listeners.certificates import Certificates
-from tq.broker.listeners.connection_limits import ConnectionLimits, own_shares, raise_descriptors
-from tq.broker.listeners.doubts import doubts
-from tq.broker.listeners.page import Page
-from tq.broker.listeners.scrape import scrape
-from tq.broker.listeners.supervisor import Supervisor
-from tq.broker.listeners.tls import ClientTls
-from tq.broker.long_work import ThreadWork
-from tq.broker.member import ELECTION_MS, new_node
-from tq.broker.node.disk_watch import DiskReserve
+from tq.broker.cluster_member import ELECTION_MS, new_node
+from tq.broker.core import periodic
+from tq.broker.core.address_book import Roster
+from tq.broker.core.background import ThreadWork
+from tq.broker.core.principal import Principal
+from tq.broker.leader.disk_watch import DiskReserve
 from tq.broker.offline import rebuild
-from tq.broker.peers import Peers
-from tq.broker.unformed import Unformed
+from tq.broker.replica.snapshot_install import unfinished
+from tq.broker.server import addresses, health, listen
+from tq.broker.server.certificates import Certificates
+from tq.broker.server.config_warnings import doubts
+from tq.broker.server.connection_limits import ConnectionLimits, own_shares, raise_descriptors
+from tq.broker.server.peers import Peers
+from tq.broker.server.sd_notify import Supervisor
+from tq.broker.server.tls import ClientTls
+from tq.broker.server.web_launcher import Page
+from tq.broker.stats.prometheus import scrape
 from tq.config import Config, read_secret
 from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
-from tq.metrics import CONTENT_TYPE
+from tq.model.enums import listed
+from tq.observability import log_setup
+from tq.observability.metrics import CONTENT_TYPE
 from tq.raft import driver
-from tq.raft import identity as identities
-from tq.raft.advice import conflict_text
-from tq.raft.identity import Identity
+from tq.raft.log.damage_messages import conflict_text
+from tq.raft.log.recovery import has_journal
+from tq.raft.log.sync import new_sync
+from tq.raft.membership import bootstrap as identities
+from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
-from tq.raft.recovery import has_journal
 from tq.raft.snapshots import pending_snapshot
-from tq.raft.sync import new_sync
 from tq.store.lmdb_store import LmdbStore
+from tq.system import RealClock, RealDisk, RealRandom
 from tq.version import VERSION
-from tq.words import listed
-from tq.world import RealClock, RealDisk, RealRandom
 
 STORE_DIRECTORY = "store"
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -67,7 +68,7 @@ REPORT_S = 0.5  # how often a waiting node checks whether it has a new obstacle 
 
 def main(config: Config) -> int:
     """Run a broker until it is told to stop. Returns the exit code; what went wrong is on standard error."""
-    logs.configure(config.log.level, config.log.format)
+    log_setup.configure(config.log.level, config.log.format)
     raise_descriptors()
     failures: list[TqError] = []
     try:
@@ -397,19 +398,19 @@ def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
 async def _look(broker: Broker) -> None:
     while True:
         wait_ms = broker.look_wait_ms()
-        if wait_ms > service.PERIOD_MS:
+        if wait_ms > periodic.PERIOD_MS:
             stirred = trio.Event()
             broker.stir = stirred.set
             with trio.move_on_after(wait_ms / 1000):
                 await stirred.wait()
-        if wait_ms <= service.PERIOD_MS or stirred.is_set():
+        if wait_ms <= periodic.PERIOD_MS or stirred.is_set():
             await _pause(broker)
         broker.look()
 
 
 async def _pause(broker: Broker) -> None:
     """For PERIOD_MS. Only limits that open meanwhile do not wait for the next look."""
-    left_ms: float = service.PERIOD_MS
+    left_ms: float = periodic.PERIOD_MS
     while (wait_ms := broker.limits_wait_ms()) < left_ms:
         await trio.sleep(wait_ms / 1000)
         broker.open_limits()

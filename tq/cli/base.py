@@ -24,10 +24,10 @@ import typer
 
 from tq import errors
 from tq.cli import times
-from tq.cli.out import close_output, safe, say
+from tq.cli.console import close_output, safe, say
 
 if TYPE_CHECKING:
-    from tq.client.blocking import Client
+    from tq.client.sync_client import Client
 
 T = TypeVar("T")
 
@@ -178,13 +178,13 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what the command w
 
 
 def new_client(brokers: str | None, timeout: float, **access: Any) -> Client:
-    from tq.client.blocking import Client
+    from tq.client.sync_client import Client
 
     return Client(brokers, timeout=timeout, reach=min(REACH_SECONDS, timeout), name=f"tq-cli/{os.getpid()}", **access)
 
 
 def _now() -> float:
-    from tq.world import RealClock
+    from tq.system import RealClock
 
     return RealClock().wall_ms() / 1000
 

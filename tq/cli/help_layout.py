@@ -12,7 +12,7 @@ import attrs
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from tq.cli.filters import Given
+from tq.cli.options.filters import Given
 
 TOPICS: Final = {
     "Run": ("dev", "worker", "broker", "web", "outbox"),

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from tq.cli.base import FAILED, INTERRUPTED, USAGE, World
+from tq.cli.console import close_output, echo, is_of_output, prepare, say
 from tq.cli.help_layout import Root, apply_layout
-from tq.cli.out import close_output, echo, is_of_output, prepare, say
 
 COMMANDS = {
     "dev": ("dev",),
@@ -19,7 +19,7 @@ COMMANDS = {
     "tasks": ("status", "list"),
     "complete": ("complete",),
     "cancel": ("cancel",),
-    "bulk": ("retry", "purge"),
+    "retry_purge": ("retry", "purge"),
     "run_again": ("run-again",),
     "jobs": ("jobs",),
     "explain": ("explain",),
@@ -28,7 +28,7 @@ COMMANDS = {
     "stream": ("stream",),
     "queues": ("queues",),
     "cron": ("cron",),
-    "depth": ("queue-depth",),
+    "queue_depth": ("queue-depth",),
     "workers": ("workers",),
     "stats": ("stats",),
     "history": ("history",),
@@ -91,7 +91,7 @@ def new_app(typed: str = "") -> typer.Typer:
 
     wanted = [module for module, commands in COMMANDS.items() if typed in commands]
     for module in wanted or COMMANDS:
-        import_module(f"tq.cli.{module}").add(app)
+        import_module(f"tq.cli.commands.{module}").add(app)
     apply_layout(app)
     return app
 

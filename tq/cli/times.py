@@ -9,8 +9,8 @@ from typing import Final
 
 import typer
 
-from tq.cli.out import say
-from tq.times import ago, moment, span
+from tq.cli.console import say
+from tq.util.time_format import ago, moment, span
 
 __all__ = ["ago", "clock", "future", "moment", "past", "seconds", "span", "zoned"]
 

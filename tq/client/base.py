@@ -21,17 +21,17 @@ from tq.client.filters import EventFilters, only_of
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.middleware import Chain, ClientMiddleware
 from tq.client.models import CancelRequest, TaskEvent
-from tq.client.session import SessionVerbs
-from tq.client.values import cleaned, for_people, pairs, text, texts, to_ms, whole
-from tq.client.verbs import Verbs
-from tq.dial.access import Access, Key, Pins
+from tq.client.operations.session import SessionVerbs
+from tq.client.operations.tasks import Verbs
+from tq.client.validation import cleaned, for_people, pairs, text, texts, to_ms, whole
 from tq.errors import Backpressure, TqError
+from tq.net.options import Access, Key, Pins
 from tq.protocol.addresses import Address, Addresses
 from tq.protocol.event_filter import Only
-from tq.world import Clock, Random, RealRandom
+from tq.system import Clock, Random, RealRandom
 
 if TYPE_CHECKING:
-    from tq.dial.tls import Tls
+    from tq.net.tls import Tls
 
 BROKERS_DEFAULT = f"127.0.0.1:{limits.PORT_CLIENT}"
 TIMEOUT_DEFAULT = 30.0

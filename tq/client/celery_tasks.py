@@ -1,9 +1,9 @@
 """Decoding of tasks sent through tq's Celery transport, so that they can be displayed in Celery's terms.
 
 The payload of such a task is a kombu message in JSON. Its headers identify the task, and its body holds the arguments
-(``tq/contrib/under_celery/messages.py``). Celery's results are stored as notes (``results.py`` in that package). This
-module reads both without importing Celery. The data is untrusted: reads are limited in size, a malformed message is
-treated as an ordinary payload, and only JSON is decoded, never pickle.
+(``tq/contrib/celery_transport/messages.py``). Celery's results are stored as notes (``results.py`` in that package).
+This module reads both without importing Celery. The data is untrusted: reads are limited in size, a malformed message
+is treated as an ordinary payload, and only JSON is decoded, never pickle.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.leaks import masked
+from tq.util.redact import masked
 
 READ_BYTES_MAX: Final = limits.MIB
 """Of a message, or of a result: what is longer has its headers, or its state, alone."""

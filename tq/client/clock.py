@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from tq.world import Clock, RealClock
+from tq.system import Clock, RealClock
 
 TRUSTED_MS = 1_000  # behind the last comparison
 SAME_MAX = 32  # readings that found no time gone since the one before: it may stand

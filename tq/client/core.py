@@ -64,7 +64,7 @@ from tq.protocol.addresses import BACKOFF_MS_MAX, BACKOFF_MS_MIN, STRANGE_MS, Ad
 from tq.protocol.cluster_pin import NO_CLUSTER, WrongBroker
 from tq.protocol.event_filter import Only
 from tq.protocol.peer import CONNECT_MS, HELLO_MS, NODES, QUIET_MS, Life, Lost, Silence, heard, hello, rid_of
-from tq.world import Clock, Random
+from tq.system import Clock, Random
 
 IN_FLIGHT_MAX: Final = 1_000  # below the broker's bound: calls given up still count there
 RETRY_MS_DEFAULT: Final = 100  # before a request is sent again that was answered "not now"

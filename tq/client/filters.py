@@ -7,11 +7,11 @@ from typing import Any, TypedDict
 
 from tq import limits
 from tq.client.ids import to_text
-from tq.client.values import Moment, absolute_ms, milli, text, texts
+from tq.client.validation import Moment, absolute_ms, milli, text, texts
 from tq.errors import InvalidRequest
+from tq.model.enums import EVENT_KINDS
 from tq.protocol.event_filter import Only
-from tq.words import EVENT_KINDS
-from tq.world import Clock
+from tq.system import Clock
 
 
 class Filters(TypedDict, total=False):

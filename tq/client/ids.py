@@ -17,10 +17,10 @@ from hashlib import sha256
 from itertools import count as counter
 from itertools import islice
 
-from tq.client.forks import told_of_forks
+from tq.client.fork_safety import told_of_forks
 from tq.errors import InvalidRequest
-from tq.spec import promise_id as promise_id
-from tq.world import Clock, Random
+from tq.model.task_spec import promise_id as promise_id
+from tq.system import Clock, Random
 
 TaskId = str | bytes | uuid.UUID
 """What callers may give: the text of a UUID, its 16 bytes, or the object."""

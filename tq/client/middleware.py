@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from tq.client.effects import T, Verb
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
-from tq.client.steps import T, Verb
-from tq.client.values import items
+from tq.client.validation import items
 from tq.errors import InvalidRequest
 
 

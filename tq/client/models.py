@@ -1,6 +1,6 @@
 """The immutable records that the client returns. Times are in seconds, and IDs and states are strings.
 
-Records are built from the plain values of a response, by their ``of`` method or in ``records.py``. Fields that this
+Records are built from the plain values of a response, by their ``of`` method or in ``decode.py``. Fields that this
 version does not recognize are kept in ``more``, so that ``tq ... --output json`` still shows them.
 """
 
@@ -11,15 +11,15 @@ from typing import Any, Literal
 
 import attrs
 
-from tq import cursors
 from tq.client.ids import to_text
-from tq.client.tasks import Attempt as Attempt
-from tq.client.tasks import Progress as Progress
-from tq.client.tasks import Retry
-from tq.client.tasks import TaskInfo as TaskInfo
+from tq.client.task_records import Attempt as Attempt
+from tq.client.task_records import Progress as Progress
+from tq.client.task_records import Retry
+from tq.client.task_records import TaskInfo as TaskInfo
 from tq.errors import Conflict, TqError, from_wire
-from tq.spec import Spec
-from tq.words import EVENT_KINDS, JOB_VERBS, STATE_NAMES, SUBMIT_OUTCOMES
+from tq.model import cursors
+from tq.model.enums import EVENT_KINDS, JOB_VERBS, STATE_NAMES, SUBMIT_OUTCOMES
+from tq.model.task_spec import Spec
 
 Outcome = Literal["applied", "already"]
 

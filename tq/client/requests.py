@@ -14,7 +14,7 @@ from typing import Final, NoReturn
 import attrs
 
 from tq import limits
-from tq.client.values import check_plain
+from tq.client.validation import check_plain
 from tq.errors import InvalidRequest, ProtocolError, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.codec import REPLY_BIT, decode, encode

@@ -13,21 +13,22 @@ from typing import Any
 
 import attrs
 
-from tq import limits, rates
-from tq.cbor import INT_MAX, INT_MIN, dumps, dumps_bytes
+from tq import limits
 from tq.client.ids import TaskId, to_bytes
-from tq.client.tasks import CONTENT_TYPE_DEFAULT as CONTENT_TYPE_DEFAULT
-from tq.client.tasks import After as After
-from tq.client.tasks import Debounce as Debounce
-from tq.client.tasks import Priority as Priority
-from tq.client.tasks import Retry as Retry
-from tq.client.tasks import TaskFields as TaskFields
-from tq.client.tasks import TaskSpec as TaskSpec
-from tq.client.tasks import Unique as Unique
-from tq.client.values import absolute_ms, as_bytes, flag, items, milli, text, whole
+from tq.client.task_records import CONTENT_TYPE_DEFAULT as CONTENT_TYPE_DEFAULT
+from tq.client.task_records import After as After
+from tq.client.task_records import Debounce as Debounce
+from tq.client.task_records import Priority as Priority
+from tq.client.task_records import Retry as Retry
+from tq.client.task_records import TaskFields as TaskFields
+from tq.client.task_records import TaskSpec as TaskSpec
+from tq.client.task_records import Unique as Unique
+from tq.client.validation import absolute_ms, as_bytes, flag, items, milli, text, whole
 from tq.errors import InvalidRequest
-from tq.spec import JSON, ON_NAMES, ON_SUCCESS, UNIQUE_PENDING, UNIQUE_RUNNING, Option
-from tq.task_options import FIELDS, Duration, Text, option_of
+from tq.model import rates
+from tq.model.cbor import INT_MAX, INT_MIN, dumps, dumps_bytes
+from tq.model.task_options import FIELDS, Duration, Text, option_of
+from tq.model.task_spec import JSON, ON_NAMES, ON_SUCCESS, UNIQUE_PENDING, UNIQUE_RUNNING, Option
 
 _BESIDE_OPTIONS = {"id", "type", "payload", "queue", "priority"}
 _options = itemgetter(*[field.name for field in attrs.fields(TaskSpec) if field.name not in _BESIDE_OPTIONS])

@@ -30,9 +30,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from tq.app.app import App
 from tq.app.handle import TaskHandle
-from tq.app.references import Shared, name_of, place_of
+from tq.app.import_paths import Shared, name_of, place_of
+from tq.app.serialization.annotations import signature_of
 from tq.app.task import BoundTask, Task
-from tq.app.values.annotations import signature_of
 from tq.client.ids import TaskId
 from tq.client.models import TaskInfo
 from tq.client.specs import Retry
@@ -48,8 +48,8 @@ from tq.errors import (
     Unsupported,
     WaitTimeout,
 )
+from tq.model.enums import END_NAMES, STATE_NAMES
 from tq.verdicts import RetryAfter
-from tq.words import END_NAMES, STATE_NAMES
 from tq.worker.context import Context, current
 from tq.worker.handlers import Handlers
 

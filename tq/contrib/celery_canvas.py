@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.handle import TaskHandle
     from tq.app.task import BoundTask
-    from tq.client.blocking import Client
+    from tq.client.sync_client import Client
     from tq.contrib.celery import CeleryTask
 
 

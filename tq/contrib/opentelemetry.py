@@ -26,20 +26,20 @@ from opentelemetry.context import Context as Carried
 from opentelemetry.context import attach, detach
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 
+from tq.client.effects import T, Verb
 from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
-from tq.client.steps import T, Verb
-from tq.contrib.propagation import with_context
+from tq.contrib.trace_propagation import with_context
 from tq.errors import TqError
-from tq.log_lines import safe_str
+from tq.observability.log_format import safe_str
+from tq.system import RealClock
 from tq.verdicts import RetryAfter, Snooze, Verdict, deciding
 from tq.version import VERSION
 from tq.worker.attempts.failure import Failure
 from tq.worker.context import Context
 from tq.worker.middleware import Observer, is_suspended
 from tq.worker.process_state import telemetry
-from tq.world import RealClock
 
 SYSTEM = "tq"
 

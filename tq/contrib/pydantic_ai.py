@@ -29,7 +29,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
 from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 
-from tq.app.steps.step import step
+from tq.app.durable.step import step
 from tq.errors import NotInHandler
 from tq.worker.context import current
 

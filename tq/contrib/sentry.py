@@ -18,7 +18,7 @@ from sentry_sdk.utils import event_from_exception
 
 from tq.client.middleware import ClientMiddleware
 from tq.client.specs import TaskSpec
-from tq.contrib.propagation import with_context
+from tq.contrib.trace_propagation import with_context
 from tq.verdicts import Snooze, deciding
 from tq.worker.attempts.failure import Failure
 from tq.worker.context import Context

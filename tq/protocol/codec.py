@@ -23,8 +23,8 @@ from typing import Any, NoReturn
 import attrs
 
 from tq import limits
-from tq.cbor import check_values, dumps, loads_shaped
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, Unsupported
+from tq.model.cbor import check_values, dumps, loads_shaped
 from tq.protocol import fields as f
 from tq.protocol import messages
 from tq.protocol.diagnostic import diagnostic

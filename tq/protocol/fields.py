@@ -7,7 +7,7 @@ Two things can be wrong with a field. The wrong CBOR type is a ProtocolError: th
 nothing else it says can be trusted. The right type with a value out of bounds is an InvalidRequest, the fault of
 one request: it is answered, and the connection with all its other requests goes on.
 
-The reader leaves floats, simple values and keys to us (``tq.cbor.loads_shaped``): whatever has a free shape is
+The reader leaves floats, simple values and keys to us (``tq.model.cbor.loads_shaped``): whatever has a free shape is
 walked by ``require_plain``; all else is compared with exact types, so True is not 1 here.
 """
 
@@ -17,10 +17,10 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from tq import limits
-from tq.cbor import require_plain
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
+from tq.model.cbor import require_plain
+from tq.model.enums import CANCELLED, COMPLETE, FAIL, FOLLOW, RELEASE, SNOOZE, UNSTARTED, WAIT
 from tq.protocol.diagnostic import diagnostic
-from tq.words import CANCELLED, COMPLETE, FAIL, FOLLOW, RELEASE, SNOOZE, UNSTARTED, WAIT
 
 Check = Callable[[Any], None]
 Kind = Callable[[str], Check]
@@ -245,7 +245,7 @@ def number_or(inner: Kind) -> Kind:
 
 
 def plain(field: str) -> Check:
-    """Anything the CBOR of ``tq.cbor.loads`` may hold."""
+    """Anything the CBOR of ``tq.model.cbor.loads`` may hold."""
 
     def check(value: Any) -> None:
         try:

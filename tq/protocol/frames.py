@@ -11,8 +11,8 @@ from __future__ import annotations
 import struct
 
 from tq import limits
-from tq.cbor import loads_shaped
 from tq.errors import PayloadTooLarge, ProtocolError
+from tq.model.cbor import loads_shaped
 
 HEAD_BYTES = 5
 _LENGTH_BYTES = 4

@@ -139,8 +139,8 @@ class PingReply(Message):
 
 @attrs.frozen
 class SubmitTask(Message):
-    """specs: byte strings, see tq/spec.py. groups: as in SubmitGroups of tq/machine/commands.py; then it is all or
-    none. by: [id, fence] of a running task that adds to its own group."""
+    """specs: byte strings, see tq/model/task_spec.py. groups: as in SubmitGroups of tq/statemachine/commands.py; then
+    it is all or none. by: [id, fence] of a running task that adds to its own group."""
 
     TYPE = 0x02
     LATER = 2
@@ -153,7 +153,7 @@ class SubmitTask(Message):
 
 @attrs.frozen
 class SubmitReply(Message):
-    """items: SubmitItem each (tq/machine/answers.py). index: of the entry. groups: the same of each group."""
+    """items: SubmitItem each (tq/statemachine/results.py). index: of the entry. groups: the same of each group."""
 
     TYPE = 0x82
     LATER = 1
@@ -177,7 +177,7 @@ class GetTask(Message):
 
 @attrs.frozen
 class GetReply(Message):
-    """task: a map of field name -> value, see TASK_FIELDS in tq/machine/views/show.py."""
+    """task: a map of field name -> value, see TASK_FIELDS in tq/statemachine/views/task_view.py."""
 
     TYPE = 0x89
     rid: Rid
@@ -207,7 +207,7 @@ class StatesReply(Message):
 
 @attrs.frozen
 class ListTasks(Message):
-    """filter: map of tq/machine/views/filters.py. cursor: from the last reply.
+    """filter: map of tq/statemachine/views/filters.py. cursor: from the last reply.
     oldest_first: by id, or by the end of ended ones. payload_bytes: so many of each payload, its first ones."""
 
     TYPE = 0x0A
@@ -382,7 +382,7 @@ class BeginJob(Message):
 @attrs.frozen
 class JobReply(Message):
     """What BeginJobReply and StopJobReply have in common. job: a map, see ``Job.status`` in
-    tq/machine/tasks/jobs.py."""
+    tq/statemachine/tasks/bulk_jobs.py."""
 
     rid: Rid
     index: Index
@@ -590,7 +590,7 @@ class InputsReply(Message):
 
 @attrs.frozen
 class TaskResult(Message):
-    """items: [id, fence, Outcome, body] each (tq/machine/commands.py)."""
+    """items: [id, fence, Outcome, body] each (tq/statemachine/commands.py)."""
 
     TYPE = 0x04
     rid: Rid
@@ -742,7 +742,7 @@ class QueuesReply(Message):
 
 @attrs.frozen
 class SetQueue(Message):
-    """changes: map of settings to change (tq/machine/queues/queue_settings.py), null: back to the default. by: who
+    """changes: map of settings to change (tq/statemachine/queues/queue_settings.py), null: back to the default. by: who
     asks, for people. operation: 16 bytes."""
 
     TYPE = 0x11

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import PayloadTooLarge
-from tq.words import COMPLETE, FAIL, FOLLOW, WAIT
+from tq.model.enums import COMPLETE, FAIL, FOLLOW, WAIT
 
 Said = tuple[int, Any]
 """``(outcome, body)``."""

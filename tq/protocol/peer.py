@@ -19,7 +19,8 @@ ALONE: Final = "alone"  # one of brokers: this node is the only one that votes
 REMOVED: Final = "removed"  # a broker feature: this node was removed from its cluster and rejects every request
 RESTORED: Final = "restored"  # a broker feature: this node's cluster was created by `tq restore`
 RESTORED_INDEX_MIN: Final = 10**15
-"""A restored log starts at the Unix time in microseconds (``offline/restoring.py``). No other log gets this far."""
+"""A restored log starts at the Unix time in microseconds (``broker/offline/restore.py``). No other log gets this
+far."""
 FINGERPRINT: Final = "cluster_fingerprint"  # in the detail of the error for a HELLO without a required API key
 QUIET_MS: Final = 5_000  # silence after which a broker that owes an answer is asked (PING)
 QUIET_IDLE_MS: Final = 60_000  # the same of one that owes nothing: its end of the connection must not be closed

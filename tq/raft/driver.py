@@ -20,9 +20,9 @@ import trio
 
 from tq import limits
 from tq.errors import InternalError
-from tq.raft.committed import Entry
+from tq.raft.commit_queue import Entry
 from tq.raft.node import Node
-from tq.raft.reads import ReadEnd
+from tq.raft.read_index import ReadEnd
 
 _EARLY_S = 0.02
 _FAILED_S = 1.0  # the exception itself should end the process, and say more

@@ -26,9 +26,9 @@ whole timer); a lost connection as the sign (a router that forgets them all woul
 
 from __future__ import annotations
 
-from tq.raft.journal import Journal
+from tq.raft.log.journal import Journal
 from tq.raft.messages import RequestVote, Vote
-from tq.world import Random
+from tq.system import Random
 
 Ballot = tuple[str, RequestVote | Vote]
 

@@ -16,9 +16,10 @@ from typing import Any, Final
 
 import attrs
 
-from tq import cbor, limits
+from tq import limits
 from tq.errors import ProtocolError
-from tq.raft import members
+from tq.model import cbor
+from tq.raft.log import voter_lists
 
 INT_MAX: Final = (1 << 63) - 1
 ENTRY_FIRST_BYTE: Final = 1
@@ -277,7 +278,7 @@ def decode(data: bytes) -> Message:
         values[-1] = tuple((flat[at], flat[at + 1]) for at in range(0, len(flat), 2))
     elif kind.make is SnapshotPart and values[_VOTERS_AT]:
         try:
-            members.unpack(values[_VOTERS_AT])
+            voter_lists.unpack(values[_VOTERS_AT])
         except ValueError as error:
             raise ProtocolError(f"{name}: voters: {error}") from error
     return kind.make(*values[1:])

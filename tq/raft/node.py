@@ -42,25 +42,25 @@ import attrs
 
 from tq import limits
 from tq.errors import InternalError, InvalidRequest, NotLeader, StorageFailed, TqError
-from tq.raft import members
 from tq.raft import messages as m
-from tq.raft.adapter import NO_OP, Core, Role
-from tq.raft.candidacy import Candidacy
-from tq.raft.committed import Committed
+from tq.raft.candidate import Candidacy
+from tq.raft.commit_queue import Committed
 from tq.raft.elections import Elections
-from tq.raft.following import Following
-from tq.raft.journal import Journal, SyncJob
-from tq.raft.leading import Leading
-from tq.raft.members import Standing
+from tq.raft.follower import Following
+from tq.raft.leader import Leading
+from tq.raft.leadership_transfer import Transfer
+from tq.raft.log import voter_lists
+from tq.raft.log.journal import Journal, SyncJob
+from tq.raft.log.recovery import open_journal
+from tq.raft.log.sync import SyncStrategy
+from tq.raft.log.voter_lists import Standing
+from tq.raft.membership.changes import Voting
 from tq.raft.proposals import Proposals
-from tq.raft.reads import Reads
-from tq.raft.recovery import open_journal
-from tq.raft.snapshot_receiving import SnapshotReceiving
+from tq.raft.pysyncobj_adapter import NO_OP, Core, Role
+from tq.raft.read_index import Reads
+from tq.raft.snapshot_receiver import SnapshotReceiving
 from tq.raft.snapshots import Incoming, SnapshotSource, pending_id, whole_path
-from tq.raft.sync import SyncStrategy
-from tq.raft.transfer import Transfer
-from tq.raft.voting import Voting
-from tq.world import Clock, Disk, Random
+from tq.system import Clock, Disk, Random
 
 Send = Callable[[str, bytes], None]
 
@@ -670,7 +670,7 @@ class Node:
             was_alone, before = self.voting.alone, self.voting.voters
             is_lone = len(waiting) == 1 and not was_alone
             for payload in waiting:
-                if members.is_members(payload):
+                if voter_lists.is_members(payload):
                     before = self._queue_change(payload, before)
                     is_lone = False
                 else:
@@ -712,7 +712,7 @@ class Node:
         if not self._leading.hears_majority(step.voters):
             return  # they could neither commit that list nor take it back
         for _each in step.votes_added or (None,):
-            self._proposals.add_members(self.term, members.encode(step.voters, step.admitted))
+            self._proposals.add_members(self.term, voter_lists.encode(step.voters, step.admitted))
 
     def _queue_change(self, payload: bytes, before: tuple[str, ...]) -> tuple[str, ...]:
         """SyncObj takes one voter more or less at a time; a list that changes none goes by it. Returns whom it has."""

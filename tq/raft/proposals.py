@@ -7,8 +7,8 @@ from collections import deque
 
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest
-from tq.raft.journal import Journal
-from tq.raft.members import is_members
+from tq.raft.log.journal import Journal
+from tq.raft.log.voter_lists import is_members
 
 
 class Proposals:

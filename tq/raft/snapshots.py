@@ -7,7 +7,7 @@ Theory
   behind what was synced for sure, after a restart and with another leader too.
 - **Whole means: digest compared, synced, renamed, name synced.** From then on the installation must be finished: the
   name is the mark. Then the log is begun anew behind ``index``, then the store takes the state, then the mark goes.
-  A start that finds the mark does what is left of it (``recovery.py`` for the log, the broker for the store).
+  A start that finds the mark does what is left of it (``raft/log/recovery.py`` for the log, the broker for the store).
 - One that arrived damaged is removed and fetched again; nothing of it was acknowledged. One that rotted after it was
   whole stops the node.
 - **One that has no room is refused, and the node goes on**: it answers with where it was, and the sender asks again
@@ -30,8 +30,8 @@ import attrs
 
 from tq import limits
 from tq.errors import DataDamaged, StorageFailed
-from tq.raft.advice import damage_text
-from tq.world import Disk, File
+from tq.raft.log.damage_messages import damage_text
+from tq.system import Disk, File
 
 DIRECTORY = "snapshot"
 DIGEST_BYTES = 32

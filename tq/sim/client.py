@@ -12,8 +12,8 @@ from typing import Any
 
 from tq import limits
 from tq.broker.broker import Broker
-from tq.broker.connection import Connection
-from tq.broker.listeners import framing
+from tq.broker.core import framing
+from tq.broker.core.connection import Connection
 from tq.errors import ProtocolError, TqError, from_wire, to_wire
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed
@@ -151,7 +151,7 @@ class SimClient:
         return bool(socket.to_broker or socket.at_end or socket.is_broken or self._was_paused)
 
     def serve(self) -> None:
-        """As ``listen.py`` does, without waiting."""
+        """As ``broker/server/listen.py`` does, without waiting."""
         connection = self.connection
         try:
             if self._was_paused:

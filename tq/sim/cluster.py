@@ -1,6 +1,6 @@
 """A cluster of whole brokers in one world, watched by checkers. The same seed gives the same run.
 
-Time jumps from event to event. Clients are moved by whoever uses the cluster (tq/sim/crowd); what they are
+Time jumps from event to event. Clients are moved by whoever uses the cluster (tq/sim/workload); what they are
 answered goes on through ``run``. The checkers look at every entry that any node hands out and at every leader; what
 clients saw is judged at the end (checkers/history.py, checkers/replay.py).
 """
@@ -12,19 +12,19 @@ from collections.abc import Callable
 from tq import config
 from tq.broker.broker import Broker
 from tq.errors import TqError
-from tq.machine.views import queries
-from tq.raft.committed import Entry
-from tq.sim.checkers.breach import Breach
+from tq.raft.commit_queue import Entry
 from tq.sim.checkers.effects import Effects
 from tq.sim.checkers.raft_committed import RaftCommitted
 from tq.sim.checkers.raft_leaders import RaftLeaders
 from tq.sim.checkers.raft_logs import RaftLogs
-from tq.sim.checkers.unanswered import check_answered
+from tq.sim.checkers.unanswered_requests import check_answered
+from tq.sim.checkers.violation import Breach
 from tq.sim.disk import PowerLoss
+from tq.sim.event_loop import TimeLoop
 from tq.sim.host import ELECTION_MS, Host
+from tq.sim.network import SimStreams
 from tq.sim.random import SeededRandom
-from tq.sim.streams import SimStreams
-from tq.sim.time_loop import TimeLoop
+from tq.statemachine.views import queries
 
 START_WALL_MS = 1_700_000_000_000  # as each clock's
 STOP_MS = 2_000  # for what is in flight

@@ -25,7 +25,7 @@ import copy
 import errno
 from collections.abc import Callable
 
-from tq.world import Random
+from tq.system import Random
 
 BLOCK_BYTES = 512
 FREE_BYTES = 1 << 40

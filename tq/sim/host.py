@@ -15,29 +15,29 @@ import attrs
 from tq import config, limits
 from tq.auth.api_keys import ApiKey
 from tq.broker.broker import Broker
-from tq.broker.copies.snapshot_installing import finish_installation
-from tq.broker.joining import KNOCK_MS, Applicant
-from tq.broker.leader.services import service
-from tq.broker.member import Member, new_node
+from tq.broker.cluster.join import KNOCK_MS, Applicant
+from tq.broker.cluster_member import Member, new_node
+from tq.broker.core import periodic
 from tq.broker.offline import rebuild
+from tq.broker.replica.snapshot_install import finish_installation
 from tq.config import PeerEntry
 from tq.errors import TqError
-from tq.raft.committed import Entry
+from tq.raft.commit_queue import Entry
 from tq.raft.driver import Passes
-from tq.raft.identity import Identity
+from tq.raft.log.recovery import has_journal
+from tq.raft.log.sync import InlineSync, SyncStrategy
+from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
-from tq.raft.recovery import has_journal
-from tq.raft.sync import InlineSync, SyncStrategy
 from tq.raft.transport.frames import CHANNEL_RAFT
-from tq.raft.transport.link import Ident
+from tq.raft.transport.peer_connection import Ident
 from tq.sim.client import KERNEL_BYTES, SimClient
 from tq.sim.clock import VirtualClock
+from tq.sim.delayed_sync import LateSync
 from tq.sim.disk import SimDisk
-from tq.sim.late_sync import LateSync
+from tq.sim.network import Arrival, SimStreams
 from tq.sim.peers import SimPeers
-from tq.sim.platter import Platter
 from tq.sim.random import SeededRandom
-from tq.sim.streams import Arrival, SimStreams
+from tq.sim.synced_entries import Platter
 from tq.store.memory import MemoryStore
 
 ELECTION_MS = (200, 400)
@@ -305,7 +305,7 @@ class Host:
             self._run_passes(now_ms)
         if self.broker is not None and self.look_ms <= now_ms:
             self.broker.look()
-            self.look_ms = now_ms + service.PERIOD_MS
+            self.look_ms = now_ms + periodic.PERIOD_MS
         if self.broker is None and self.look_ms <= now_ms:
             self._applicant.knock()
             self.look_ms = now_ms + KNOCK_MS

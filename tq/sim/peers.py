@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 
 from tq import limits
 from tq.errors import ProtocolError
-from tq.raft.identity import Identity
+from tq.raft.membership.bootstrap import Identity
 from tq.raft.transport.peer_table import Connection, OnChange, OnGone, OnMessage, PeerTable
-from tq.sim.streams import Arrival, Sign, SimStreams, Wire
-from tq.world import Clock, Random
+from tq.sim.network import Arrival, Sign, SimStreams, Wire
+from tq.system import Clock, Random
 
 SECRET = b"the secret of a simulated cluster"
 SEND_BYTES = 64 << 10

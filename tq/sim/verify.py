@@ -1,8 +1,8 @@
 """``tq verify``: play stories of random trouble on this very code, and judge them. What is found can be played again.
 
-A story (``story.py``) is one seed: whole brokers on simulated disks, clocks and networks, with clients and workers that
-misbehave. The same seed on the same version is the same story, so a breach is told with its seed. docs/contributing.md
-says what is simulated, and what is not.
+A story (``scenario.py``) is one seed: whole brokers on simulated disks, clocks and networks, with clients and workers
+that misbehave. The same seed on the same version is the same story, so a breach is told with its seed.
+docs/contributing.md says what is simulated, and what is not.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any, Final
 import attrs
 
 from tq.errors import TqError
-from tq.sim.story import Story, play
-from tq.world import Clock
+from tq.sim.scenario import Story, play
+from tq.system import Clock
 
 CHECKS: Final = (
     "no two leaders of one term; nodes hand out the same entries, and only what a majority has synced",

@@ -7,32 +7,32 @@ are 16 bytes. A key of any length that a user picked is kept as a hash of fixed 
 |------------|------------------------------------------------------------------|------------------------------------|
 | META       | text                                                             | see the constants below            |
 | NAMES      | kind, number u32 · or kind (upper case), name or its hash        | name, UTF-8 · number u32, and the last sweep that kept it u64, if one did |
-| TASKS      | id                                                               | header, `tq/machine/tasks/task.py`       |
+| TASKS      | id                                                               | header, `tq/statemachine/tasks/task.py`       |
 | SPECS      | id                                                               | the task as submitted              |
 | READY      | queue u32, type u32, 255 − priority u8, index u64, ordinal u32   | id                                 |
 | TIMERS     | kind u8, time u64, id                                            | empty                              |
 | HELD       | session, id                                                      | fence u64                          |
 | ENDED      | state u8, time u64, id                                           | empty                              |
 | RESULTS    | id                                                               | CBOR [content type, bytes]         |
-| HISTORY    | id, number u32 · id, 0xFFFFFFFF                                  | CBOR, `tq/machine/attempts/history.py` · checkpoint of a handler, `tq/machine/attempts/checkpoint.py` |
-|            | id, 0xFFFFFFFE · id, 2³¹ + number u32 · id, 3 · 2³⁰ + number u32 · id, 7 · 2²⁹ + number u32 | what a task remembers, `tq/machine/attempts/memory.py`: head · row · its undo · why that was refused |
+| HISTORY    | id, number u32 · id, 0xFFFFFFFF                                  | CBOR, `tq/statemachine/attempts/history.py` · checkpoint of a handler, `tq/statemachine/attempts/checkpoint.py` |
+|            | id, 0xFFFFFFFE · id, 2³¹ + number u32 · id, 3 · 2³⁰ + number u32 · id, 7 · 2²⁹ + number u32 | what a task remembers, `tq/statemachine/durable/step_log.py`: head · row · its undo · why that was refused |
 | SESSIONS   | session · session, 0x01 · session, 0x02                          | CBOR · seq u64, fence u64, n u32 · empty: it is to drain |
 | KEYS       | "i", hash · "u", hash, id                                        | id · empty                         |
-|            | "p", id · "q", id · "c", id, kind u8, place, id, on u8 · "e", place | dependencies, `tq/machine/workflows/edges.py` |
-|            | "yn", hash · "yt", time u64, hash                                | notes, `tq/machine/key_values.py`       |
-|            | "s", "t"                                                         | schedules, `tq/machine/schedules/crons.py`, `declared.py` |
-|            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | results that tasks take, `tq/machine/workflows/inputs.py` |
-|            | "j", 3, id, id                                                   | who depends on whom, `tq/machine/workflows/askers.py` |
-|            | "j", 4, id                                                       | what a function waits for, `tq/machine/workflows/awaited.py` |
-|            | "r", queue u32                                                   | `tq/machine/limits/queue_limits.py`              |
-|            | "g", id · "h", id, place · "m", place                            | groups, `tq/machine/workflows/group.py`      |
-|            | "x", time u64, operation id                                      | ended jobs, `tq/machine/tasks/jobs.py`   |
-|            | "w", hash                                                       | unique for a time, `tq/machine/tasks/unique_times.py` |
-|            | "f…"                                                            | turns, `tq/machine/limits/fairness.py`    |
-|            | "l…", "o", limit, place                                           | limits of keys, `tq/machine/limits/key_limits.py` |
-| TOMBSTONES | id                                                               | CBOR, `tq/machine/tasks/retention.py`    |
+|            | "p", id · "q", id · "c", id, kind u8, place, id, on u8 · "e", place | dependencies, `tq/statemachine/workflows/dependency_edges.py` |
+|            | "yn", hash · "yt", time u64, hash                                | notes, `tq/statemachine/key_values.py`       |
+|            | "s", "t"                                                         | schedules, `tq/statemachine/schedules/crons.py`, `statemachine/schedules/app_declared.py` |
+|            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | results that tasks take, `tq/statemachine/workflows/inputs.py` |
+|            | "j", 3, id, id                                                   | who depends on whom, `tq/statemachine/workflows/retention_refs.py` |
+|            | "j", 4, id                                                       | what a function waits for, `tq/statemachine/durable/suspension_record.py` |
+|            | "r", queue u32                                                   | `tq/statemachine/limits/queue_limits.py`              |
+|            | "g", id · "h", id, place · "m", place                            | groups, `tq/statemachine/workflows/group.py`      |
+|            | "x", time u64, operation id                                      | ended jobs, `tq/statemachine/tasks/bulk_jobs.py`   |
+|            | "w", hash                                                       | unique for a time, `tq/statemachine/tasks/unique_ttl.py` |
+|            | "f…"                                                            | turns, `tq/statemachine/limits/fairness.py`    |
+|            | "l…", "o", limit, place                                           | limits of keys, `tq/statemachine/limits/key_limits.py` |
+| TOMBSTONES | id                                                               | CBOR, `tq/statemachine/tasks/retention.py`    |
 | OPERATIONS | operation id                                                     | CBOR [kind, answer]                |
-| JOBS       | operation id                                                     | CBOR, `tq/machine/tasks/jobs.py`         |
+| JOBS       | operation id                                                     | CBOR, `tq/statemachine/tasks/bulk_jobs.py`         |
 | COUNTS     | "s", queue u32, state u8, band u8 · "r", queue u32, type u32 · "f" · "g" | u64                              |
 """  # noqa: W505 - a table
 
@@ -47,11 +47,11 @@ SETTINGS: Final = b"machine.settings"  # META: CBOR, the fields of Settings in o
 CLUSTER: Final = b"machine.cluster"  # META: CBOR [cluster id, name]
 FORMAT: Final = b"machine.format"  # META: u64, the highest format of an entry applied; absent: 1
 QUEUE_SETTINGS: Final = (
-    b"machine.queue."  # META: and the queue's number u32: CBOR, `tq/machine/queues/queue_settings.py`
+    b"machine.queue."  # META: and the queue's number u32: CBOR, `tq/statemachine/queues/queue_settings.py`
 )
-SWEEP: Final = b"machine.sweep"  # META: CBOR, `tq/machine/queues/names_forget.py`; absent: none is under way
-API_KEY: Final = b"machine.key."  # META: and the key's id: CBOR, `tq/machine/access/keyring.py`
-AUDIT: Final = b"machine.audit."  # META: and a number u64 that rises: CBOR, `tq/machine/access/audit.py`
+SWEEP: Final = b"machine.sweep"  # META: CBOR, `tq/statemachine/queues/interning_gc.py`; absent: none is under way
+API_KEY: Final = b"machine.key."  # META: and the key's id: CBOR, `tq/statemachine/access/keyring.py`
+AUDIT: Final = b"machine.audit."  # META: and a number u64 that rises: CBOR, `tq/statemachine/access/audit.py`
 RETAINED: Final = b"machine.retained."  # META: and a state u8: key of ENDED, how far retention has passed over tasks
 
 KIND_QUEUE: Final = b"q"

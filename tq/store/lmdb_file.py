@@ -13,7 +13,7 @@ import lmdb.verify
 from tq.errors import DataDamaged, StorageFailed
 from tq.store.store import READERS_MAX, STORE_FORMAT, STORE_FORMAT_KEY
 from tq.store.tables import Table
-from tq.world import RealDisk, RealFile
+from tq.system import RealDisk, RealFile
 
 FILE_NAME: Final = "data.mdb"
 LOCK_NAME: Final = "lock.mdb"

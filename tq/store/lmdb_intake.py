@@ -14,7 +14,7 @@ from tq.store import lmdb_file
 from tq.store.store import APPLIED_INDEX, LOCAL_PREFIX, STORE_FORMAT, STORE_FORMAT_KEY, unpack_index
 from tq.store.tables import Table
 from tq.store.txn import Pair
-from tq.world import RealDisk, RealFile
+from tq.system import RealDisk, RealFile
 
 SYNC_BYTES = 16 * limits.MIB  # so that the last sync is no long one
 

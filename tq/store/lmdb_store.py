@@ -56,7 +56,7 @@ from tq.store.store import (
 )
 from tq.store.tables import Table
 from tq.store.txn import Pair
-from tq.world import Clock, RealDisk, RealFile
+from tq.system import Clock, RealDisk, RealFile
 
 READER_CHECK_MS: Final = limits.MINUTE_MS
 ROW_OVERHEAD_BYTES: Final = 32  # of a change, for the estimate of dirty bytes

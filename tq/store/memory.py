@@ -35,7 +35,7 @@ from tq.store.store import (
 )
 from tq.store.tables import Table
 from tq.store.txn import Pair
-from tq.world import Clock
+from tq.system import Clock
 
 ROW_OVERHEAD_BYTES = 32
 _CHECK_BYTES = 16

@@ -1,5 +1,5 @@
 """What a transaction of the store can do: the type that the state machine sees. See tq/store/lmdb_store.py and
-tq/store/memory.py for the two that exist; tests/conformance runs one suite on both.
+tq/store/memory.py for the two that exist; tests/integration/conformance runs one suite on both.
 
 All tables are ordered by bytes. Scans return lists, bounded by ``limit``: nothing is lazy, so a caller may
 change the table while it walks the result.

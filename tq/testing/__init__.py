@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from tq.testing.clusters import Cluster, cluster
     from tq.testing.crashes import crash_at_each_step
-    from tq.testing.memory import Inline, MemoryBroker, inline, memory_broker
+    from tq.testing.in_memory import Inline, MemoryBroker, inline, memory_broker
     from tq.testing.worker import Worker
 
 __all__ = ["Cluster", "Inline", "MemoryBroker", "Worker", "cluster", "crash_at_each_step", "inline", "memory_broker"]
@@ -24,11 +24,11 @@ __all__ = ["Cluster", "Inline", "MemoryBroker", "Worker", "cluster", "crash_at_e
 _HOME_OF = {
     "Cluster": "tq.testing.clusters",
     "cluster": "tq.testing.clusters",
-    "Inline": "tq.testing.memory",
-    "MemoryBroker": "tq.testing.memory",
+    "Inline": "tq.testing.in_memory",
+    "MemoryBroker": "tq.testing.in_memory",
     "crash_at_each_step": "tq.testing.crashes",
-    "inline": "tq.testing.memory",
-    "memory_broker": "tq.testing.memory",
+    "inline": "tq.testing.in_memory",
+    "memory_broker": "tq.testing.in_memory",
     "Worker": "tq.testing.worker",
 }
 

@@ -8,11 +8,11 @@ import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from tq.testing.baton import BatonLoop
-from tq.testing.world import World
-from tq.worker.attempts.job import Job
+from tq.testing.loop_handoff import BatonLoop
+from tq.testing.runtime import World
+from tq.worker.attempts.attempt import Job
 from tq.worker.attempts.outcomes import SAID_STOPPED
-from tq.worker.executors.frame import acall
+from tq.worker.executors.invoke import acall
 
 
 class AsyncioLoop(BatonLoop):

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
-from tq import steps
 from tq.errors import RemoteError, TqError
-from tq.machine.views import queries
-from tq.steps import Kind
-from tq.testing.memory import MemoryBroker
+from tq.model import step_record
+from tq.model.step_record import Kind
+from tq.statemachine.views import queries
+from tq.testing.in_memory import MemoryBroker
 from tq.testing.worker import Writes
 
 PATIENCE_S = 400 * 86_400.0  # of virtual time
@@ -49,7 +49,7 @@ class _Run(MemoryBroker):
         cursor: bytes | None = b""
         while cursor is not None:
             page, cursor = queries.steps(txn, id, cursor)
-            rows += [steps.read(row) for _time_ms, row in page or ()]
+            rows += [step_record.read(row) for _time_ms, row in page or ()]
         counts = Counter(row.key for row in rows if row.kind is Kind.RESULT)
         again = [row.name for row in rows if counts[row.key] > 1]
         assert not again, f"step {again[0]} was stored, and ran again"

@@ -16,15 +16,25 @@ import attrs
 from tq.client.core import Call, Make
 from tq.client.models import state_name
 from tq.errors import InvalidRequest, NotFound, PayloadTooLarge, Unsupported
-from tq.machine.views import queries
+from tq.model.enums import (
+    AGAIN_HEADER,
+    COMPLETE,
+    CRON_HEADER,
+    FAIL,
+    FOLLOW,
+    STEP_HEADER,
+    SUBMIT_OUTCOMES,
+    WAIT,
+    Outcome,
+)
+from tq.model.task_spec import Spec, encode, parse
 from tq.protocol import messages as m
 from tq.protocol.outcomes import Said
-from tq.sim.checkers import records
+from tq.sim.checkers import history_records
 from tq.sim.checkers.history import check
-from tq.spec import Spec, encode, parse
+from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
-from tq.words import AGAIN_HEADER, COMPLETE, CRON_HEADER, FAIL, FOLLOW, STEP_HEADER, SUBMIT_OUTCOMES, WAIT, Outcome
-from tq.worker.attempts.job import Job
+from tq.worker.attempts.attempt import Job
 from tq.worker.attempts.outcomes import ELSEWHERE
 
 CLIENT = "client"
@@ -49,7 +59,7 @@ class History:
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
-        self.records = records.History()
+        self.records = history_records.History()
         self._now_ms = now_ms
         self._ticks = 0
         self._by_itself: set[bytes] = set()  # runs of schedules
@@ -79,7 +89,7 @@ class History:
         end = None if reply is None else self.time()  # without one it may be done later
         index = getattr(reply, "index", None)
         if index and end is not None:
-            self.records.seen.append(records.Seen(CLIENT, asked.start, end, index))
+            self.records.seen.append(history_records.Seen(CLIENT, asked.start, end, index))
         match asked.message:
             case m.SubmitTask(specs=raws, groups=groups):
                 self._groups.update([group[0] for group in groups or []])
@@ -88,7 +98,7 @@ class History:
                 if isinstance(reply, m.GetReply | m.WaitReply) and end is not None and id not in self._groups:
                     task = reply.task
                     fence = task["fence"] or 0
-                    read = records.Read(
+                    read = history_records.Read(
                         CLIENT, asked.start, end, min_index, reply.index, id.hex(), task["state"], fence
                     )
                     self.records.reads.append(read)
@@ -131,12 +141,14 @@ class History:
             code = None if error is None else error[0]
             name = None if state is None or code else state_name(state)  # who is refused has changed nothing
             index = getattr(call.reply, "index", None)
-            self.records.changes.append(records.Change(verb, CLIENT, asked.start, end, id.hex(), index, name, code))
+            self.records.changes.append(
+                history_records.Change(verb, CLIENT, asked.start, end, id.hex(), index, name, code)
+            )
 
     def _may_mean_any(self, verb: str, start: int, end: float = inf) -> None:
         """Of what was submitted by then; handlers may have done so meanwhile."""
         known = dict.fromkeys(submit.id for submit in self.records.submits if submit.start < end)
-        self.records.changes += [records.Change(verb, CLIENT, start, None, id) for id in known]
+        self.records.changes += [history_records.Change(verb, CLIENT, start, None, id) for id in known]
 
     def _reported(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
         id, fence, outcome, body = item
@@ -144,11 +156,11 @@ class History:
         text = (
             bytes(body[1]).hex()
             if outcome == COMPLETE
-            else records.IN_VAIN
+            else history_records.IN_VAIN
             if outcome == WAIT and not body[2]
             else None
         )
-        report = records.Report(CLIENT, start, end, None, id.hex(), fence, OUTCOMES[outcome], text, answer)
+        report = history_records.Report(CLIENT, start, end, None, id.hex(), fence, OUTCOMES[outcome], text, answer)
         self.records.reports.append(report)
 
     # ---- handlers ---------------------------------------------------------------------------------------------
@@ -158,7 +170,7 @@ class History:
         if not context.headers.keys().isdisjoint(SUBMITTED) and job.id not in self._by_itself:
             self._by_itself.add(job.id)
             self._submitted_by_itself(job)
-        grant = records.Grant(
+        grant = history_records.Grant(
             worker, None, self.time(), None, job.id.hex(), job.fence, context.attempt, context.crashes, True
         )
         self.records.grants.append(grant)
@@ -169,7 +181,7 @@ class History:
         submit = _submit(self.time(), self.time(), None, encode(spec), spec, "created", None)
         self.records.submits.append(attrs.evolve(submit, timed=True, expires=True, deadline=True))
         self.records.changes.append(
-            records.Change("cancel", CLIENT, self.time(), None, job.id.hex())
+            history_records.Change("cancel", CLIENT, self.time(), None, job.id.hex())
         )  # by its next run
 
     def said(self, job: Job, said: Said) -> None:
@@ -187,7 +199,7 @@ class History:
                 for id, fence, number, _row, _undo, is_further in message.items:
                     if is_further:
                         row = (id.hex(), fence, number, "", True, None, None)
-                        self.records.memories.append(records.Memory(CLIENT, self.time(), None, None, *row))
+                        self.records.memories.append(history_records.Memory(CLIENT, self.time(), None, None, *row))
 
     # ---- the end ----------------------------------------------------------------------------------------------
 
@@ -220,7 +232,7 @@ class History:
         kept.submits = [self._as_meant(submit) for submit in kept.submits]
         return [str(breach) for breach in check(kept, drained=False)]
 
-    def _as_meant(self, submit: records.Submit) -> records.Submit:
+    def _as_meant(self, submit: history_records.Submit) -> history_records.Submit:
         """With what its queue has added, and after those that took the place of others."""
         return attrs.evolve(
             submit,
@@ -237,7 +249,7 @@ class History:
 
 def _submit(
     start: int, end: int | None, index: int | None, raw: bytes, spec: Spec, answer: str | None, holder: str | None
-) -> records.Submit:
+) -> history_records.Submit:
     has_limits = spec.order_key or spec.concurrency_key or spec.fair_key or spec.rate_key
     is_timed = bool(
         spec.delay_ms
@@ -248,19 +260,19 @@ def _submit(
         or spec.depends_on
         or has_limits
     )
-    return records.Submit(
+    return history_records.Submit(
         CLIENT, start, end, index, spec.id.hex(), raw.hex(), spec.type, spec.queue, spec.priority, is_timed, answer,
         holder, spec.delay_ms, bool(spec.expires_in_ms), bool(spec.deadline_ms),
         after=[(parent.hex(), on) for parent, on in spec.depends_on],
     )  # fmt: skip
 
 
-def _final(id: str, task: dict[str, Any], bodies: dict[tuple[str, int], str | None]) -> records.Final:
+def _final(id: str, task: dict[str, Any], bodies: dict[tuple[str, int], str | None]) -> history_records.Final:
     rows = [row for row in task["history"] if row["fence"] and row["outcome"] != "stale"]
     body = bodies.get((id, task["fence"])) if task["result"] is None else bytes(task["result"]).hex()
     if task["state"] != "completed":
         body = None
-    return records.Final(
+    return history_records.Final(
         id, task["state"], task["fence"] or 0, task["attempt"], task["crashes"], task["reason"], body,
         tuple(row["fence"] for row in rows), tuple(row["outcome"] for row in rows), task["history_dropped"],
     )  # fmt: skip

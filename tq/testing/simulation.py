@@ -9,21 +9,21 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from tq import config, limits
-from tq.client.blocking import Client
+from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
-from tq.logs import hushed
-from tq.machine.views import queries
-from tq.sim.checkers.breach import Breach
-from tq.testing.answers import UNANSWERED, Answers
-from tq.testing.baton import BatonLoop
+from tq.model.enums import ENDS, State
+from tq.observability.log_setup import hushed
+from tq.sim.checkers.violation import Breach
+from tq.statemachine.views import queries
+from tq.testing.client import SimulatedClient
 from tq.testing.history import History
-from tq.testing.shell import SimulatedClient
+from tq.testing.loop_handoff import BatonLoop
+from tq.testing.promise_answers import UNANSWERED, Answers
+from tq.testing.runtime import World
 from tq.testing.worker import Worker
-from tq.testing.world import World
-from tq.words import ENDS, State
 
 if TYPE_CHECKING:
-    from tq.client.asynchronous import AsyncClient
+    from tq.client.async_client import AsyncClient
 
 START: Final = datetime(2026, 1, 1, tzinfo=UTC)
 LEASE_DEFAULT: Final = 30.0

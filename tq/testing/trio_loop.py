@@ -8,10 +8,10 @@ from typing import Any
 import trio
 from trio.abc import Instrument
 
-from tq.testing.baton import BatonLoop
+from tq.testing.loop_handoff import BatonLoop
+from tq.testing.runtime import World
 from tq.testing.trio_order import repeatable
-from tq.testing.world import World
-from tq.worker.attempts.job import Job
+from tq.worker.attempts.attempt import Job
 from tq.worker.executors.coroutines import Coroutines
 
 

@@ -1,4 +1,4 @@
-"""A simulated worker, which uses the real worker core, middleware and resources. ``world.py`` runs its handlers.
+"""A simulated worker, which uses the real worker core, middleware and resources. ``runtime.py`` runs its handlers.
 
 Like a real worker, it has one connection for claims and outcomes and another for heartbeats. Handlers with
 ``executor="process"`` run in the test's process, like other ``def`` handlers.
@@ -16,19 +16,19 @@ import attrs
 
 from tq import limits
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
-from tq.machine.apply import Machine
+from tq.model.enums import COMPLETE, FAIL
 from tq.protocol import messages as m
 from tq.protocol.addresses import Addresses, parse
 from tq.protocol.outcomes import Said
+from tq.statemachine.apply import Machine
 from tq.testing.asyncio_loop import AsyncioLoop
-from tq.testing.baton import BatonLoop, Held
+from tq.testing.connection import Line
 from tq.testing.history import History
+from tq.testing.loop_handoff import BatonLoop, Held
+from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, World
 from tq.testing.trio_loop import TrioLoop
-from tq.testing.wire import Line
-from tq.testing.world import KEEP_ALIVE_MS, MONOTONIC_START_MS, World
 from tq.verdicts import Stopped
-from tq.words import COMPLETE, FAIL
-from tq.worker.attempts.job import Job
+from tq.worker.attempts.attempt import Job
 from tq.worker.context import working
 from tq.worker.core import Settings, State, WorkerCore
 from tq.worker.handlers import Handlers

@@ -7,15 +7,15 @@ import ssl
 
 import structlog
 
-from tq import saved
 from tq.errors import ConfigError
+from tq.util import user_files
 
 
 def load(cert_file: str, key_file: str, purpose: str = "HTTPS") -> ssl.SSLContext:
     """Return a new server context. Raises ConfigError if the files are unreadable, invalid or do not match."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        with saved.as_pem(cert_file) as cert, saved.as_pem(key_file) as key:
+        with user_files.as_pem(cert_file) as cert, user_files.as_pem(key_file) as key:
             context.load_cert_chain(cert, key, lambda: "")  # Otherwise OpenSSL prompts for a passphrase.
     except OSError as error:  # This includes ssl.SSLError.
         raise ConfigError(

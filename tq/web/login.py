@@ -11,7 +11,7 @@ from typing import Final
 from starlette.responses import Response
 
 from tq.auth import logins
-from tq.world import Clock
+from tq.system import Clock
 
 COOKIE: Final = "tq_"
 

@@ -10,8 +10,8 @@ import attrs
 
 from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
 from tq.errors import PermissionDenied, TqError, Unauthenticated
-from tq.nodes import Problem
-from tq.problems import problems_of
+from tq.observability.diagnostics import problems_of
+from tq.observability.node_diagnostics import Problem
 from tq.web.request_context import RequestContext
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import attrs
 
-from tq.client.asynchronous import AsyncClient
-from tq.web.clients import Recent
+from tq.client.async_client import AsyncClient
+from tq.web.client_pool import Recent
 
 
 @attrs.frozen

@@ -26,26 +26,26 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from tq.client.asynchronous import AsyncClient
-from tq.dial.access import Key, Pins
+from tq.client.async_client import AsyncClient
 from tq.errors import ConfigError
+from tq.net.options import Key, Pins
 from tq.protocol.messages import FOR
-from tq.uploads import Uploads
-from tq.web.api import Api, crashed, not_served, refused
+from tq.system import Clock, RealClock
+from tq.util.receive_budget import Uploads
+from tq.web.api.event_stream import Feeds
+from tq.web.api.http import Api, crashed, not_served, refused
+from tq.web.api.tasks import is_id
 from tq.web.certificates import tls
-from tq.web.clients import Clients, New
-from tq.web.door import KEPT_S, new_protocol
-from tq.web.guard import Guard
+from tq.web.client_pool import Clients, New
+from tq.web.connection_limits import KEPT_S, new_protocol
+from tq.web.csrf import Guard
 from tq.web.login import Logins
-from tq.web.pages import Pages, is_for_people
 from tq.web.proxies import VARIABLE, Forwarded, Proxies
-from tq.web.render import Renderer
-from tq.web.stream import Feeds
-from tq.web.tasks import is_id
-from tq.world import Clock, RealClock
+from tq.web.ui.pages import Pages, is_for_people
+from tq.web.ui.render import Renderer
 
 if TYPE_CHECKING:
-    from tq.web.grpc_server import GrpcServer
+    from tq.web.api.grpc_server import GrpcServer
 
 REACH_S: Final = 3.0
 TIMEOUT_S: Final = 20.0
@@ -287,7 +287,7 @@ def _grpc_server(
     """Of the running event loop. Raises ConfigError."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its core writes to standard error, past any log
     try:
-        from tq.web.grpc_server import GrpcServer
+        from tq.web.api.grpc_server import GrpcServer
     except ImportError as error:
         raise ConfigError(
             f"cannot serve gRPC: {error.name} is not installed. "

@@ -1,6 +1,6 @@
 """``Context``, which describes the running task and attempt, and ``current()``, which returns it.
 
-``current()`` reads a context variable that is set separately for each attempt (see ``tq.worker.executors.frame``). It
+``current()`` reads a context variable that is set separately for each attempt (see ``tq.worker.executors.invoke``). It
 therefore works in every executor, in the trio and asyncio tasks that a handler starts, and in functions run through
 ``to_thread`` of trio, asyncio or anyio. A plain ``threading.Thread`` starts with an empty context.
 """
@@ -17,18 +17,18 @@ from typing import Any, Final, Protocol
 
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler, TqError
+from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
 from tq.protocol.outcomes import sound
-from tq.words import CRON_TIME_HEADER, FAIL, STEP_HEADER
-from tq.worker.attempts import saving
+from tq.worker.attempts import checkpoints
 from tq.worker.attempts.inputs import Got, Inputs, Parent
-from tq.worker.attempts.logged import Logged
+from tq.worker.attempts.log_capture import Logged
 from tq.worker.attempts.outcomes import raised
 from tq.worker.attempts.own_group import OwnGroup
+from tq.worker.durable.branches import STEP
+from tq.worker.durable.step_log import Memory
+from tq.worker.durable.writer import Kept, Row, old_cluster
 from tq.worker.handlers import GivesUp
 from tq.worker.process_state import forks
-from tq.worker.steps.branches import STEP
-from tq.worker.steps.memory import Memory
-from tq.worker.steps.writing import Kept, Row, old_cluster
 
 Saved = Callable[[TqError | None], None]
 """Told once what became of a checkpoint: None when it is durable."""
@@ -52,7 +52,7 @@ class Aside:
         self.word: Word | None = None
         self.is_told = False
         self.seen: list[tuple[int, str]] = []
-        self.waits: list[saving.Wait] = []
+        self.waits: list[checkpoints.Wait] = []
 
 
 class Channel(Protocol):
@@ -331,14 +331,14 @@ class Context:
                 ctx.checkpoint(str(page + 1).encode())
             ```
         """
-        saving.save(self, data)
+        checkpoints.save(self, data)
 
     def acheckpoint(self, data: bytes | None) -> Awaitable[None]:
         """Save a checkpoint from a trio or asyncio coroutine. See ``checkpoint``.
 
         If the ``await`` is cancelled, the checkpoint may or may not have been saved.
         """
-        return saving.asave(self, data)
+        return checkpoints.asave(self, data)
 
     def has_submitted(self, noted: Noted) -> None:
         """Record a submission, so that a replay does not repeat it if the task later runs a step. Called by tq."""

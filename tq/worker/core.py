@@ -49,20 +49,20 @@ from tq.errors import (
     Unsupported,
     from_wire,
 )
+from tq.model.enums import FAIL, Feature
 from tq.protocol import messages as m
 from tq.protocol.outcomes import Item, Said, size_of
 from tq.protocol.peer import QUIET_MS, Life, Silence, rid_of
-from tq.words import FAIL, Feature
-from tq.worker.attempts.asides import Asides
-from tq.worker.attempts.job import Job
-from tq.worker.attempts.jobs import Jobs, Statistics
+from tq.system import Clock, Random
+from tq.worker.attempts.attempt import Job
 from tq.worker.attempts.outcomes import instead
 from tq.worker.attempts.prefetch import Prefetch
+from tq.worker.attempts.side_channel import Asides
+from tq.worker.attempts.tracker import Jobs, Statistics
 from tq.worker.handlers import Handlers
-from tq.worker.session.declaring import Declaring
-from tq.worker.session.doubts import UNKNOWN, Doubts
-from tq.worker.session.outbox import Outbox
-from tq.world import Clock, Random
+from tq.worker.session.queue_warnings import UNKNOWN, Doubts
+from tq.worker.session.retransmit import Outbox
+from tq.worker.session.schedules import Declaring
 
 QUIET_MS_MIN: Final = 50  # after "not now"
 FAULT_MS: Final = 1_000  # after an error of the broker's own

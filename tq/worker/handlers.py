@@ -15,7 +15,7 @@ import attrs
 from tq import limits
 from tq.errors import ConfigError
 from tq.protocol.outcomes import CONTENT_TYPE, fits_content_type
-from tq.worker.asked import asked
+from tq.worker.resource_marker import asked
 
 Executor = Literal["thread", "process", "async", "asyncio"]
 Function = Callable[..., Any]
@@ -239,7 +239,7 @@ def load(target: str) -> Loaded:
 
 
 NEEDED_LATER = (
-    "anyio", "asyncio", "concurrent.futures.thread", "tq.app.app", "tq.client.asynchronous", "tq.client.blocking", "tq.worker.executors.asyncio_loop", "trio",
+    "anyio", "asyncio", "concurrent.futures.thread", "tq.app.app", "tq.client.async_client", "tq.client.sync_client", "tq.worker.executors.asyncio_loop", "trio",
 )  # fmt: skip
 """What a worker or its handlers may import when the user's folder is searched first. A module there that is named like
 one of Python's or of a package, such as ``queue.py``, must not be found in its place."""

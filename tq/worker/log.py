@@ -12,14 +12,14 @@ from typing import Any
 
 import structlog
 
-from tq import logs, user_logging
+from tq.model.enums import FAIL
+from tq.observability import log_bridge, log_setup
 from tq.protocol.outcomes import Said, with_log
-from tq.words import FAIL
-from tq.worker.attempts.logged import Logged
+from tq.system import RealClock
+from tq.worker.attempts.log_capture import Logged
 from tq.worker.attempts.outcomes import ELSEWHERE
 from tq.worker.context import CURRENT, Context
-from tq.worker.steps.writing import NeedsUpgrade
-from tq.world import RealClock
+from tq.worker.durable.writer import NeedsUpgrade
 
 NAME = "tq.worker"
 NAMES_MAX = 10
@@ -31,10 +31,10 @@ class _Kept:
     mirror: Callable[[int, str, int], None] | None = None
 
 
-def set_up(level: str, format_: str, raw: logs.Raw | None = None) -> None:
+def set_up(level: str, format_: str, raw: log_setup.Raw | None = None) -> None:
     """Configure logging in a worker or in one of its child processes, before the application is imported."""
-    logs.configure(level, format_, facts, raw, heard)
-    user_logging.hear(level, admit, keep)
+    log_setup.configure(level, format_, facts, raw, heard)
+    log_bridge.hear(level, admit, keep)
 
 
 def mirror_to(write: Callable[[int, str, int], None]) -> None:
@@ -75,7 +75,7 @@ def keep(values: Mapping[str, Any]) -> None:
 
 
 def heard(values: Mapping[str, Any]) -> bool:
-    """Count and keep a line. See ``tq.logs.Heard``."""
+    """Count and keep a line. See ``tq.observability.log_setup.Heard``."""
     is_admitted = admit(values)
     keep(values)
     return is_admitted
@@ -90,7 +90,7 @@ def _logged(context: Context) -> Logged:
 
 def with_last_lines(context: Context, said: Said) -> Said:
     """Return the outcome of a finished attempt, with its last lines if it failed."""
-    logs.flush_printed()
+    log_setup.flush_printed()
     logged = context.logged
     if logged is None:
         return said
@@ -140,7 +140,7 @@ def tell_left_out(context: Context, count: int = 0) -> None:
     if context.logged is not None:
         count += context.logged.take_left_out()
     if count:
-        log = get_log().error if "error" in logs.chosen() else get_log().warning  # Visible at every log level.
+        log = get_log().error if "error" in log_setup.chosen() else get_log().warning  # Visible at every log level.
         # Outside the task's context, this line is not subject to the limit that it reports.
         contextvars.Context().run(
             log, "a task logs too much, and lines were left out", **_named(context), left_out=count

@@ -16,8 +16,8 @@ from typing import Any
 import attrs
 
 from tq.errors import ConfigError
+from tq.model.enums import FAIL
 from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
-from tq.words import FAIL
 from tq.worker.attempts.failure import Failure, OnFailure
 from tq.worker.attempts.outcomes import completed, name_of
 from tq.worker.context import Context

@@ -15,19 +15,20 @@ from typing import Any, Final, NoReturn
 import attrs
 import trio
 
-from tq import limits, logs, revision
-from tq.dial.access import Access
+from tq import limits, revision
 from tq.errors import ConfigError
+from tq.net.options import Access
+from tq.observability import log_setup
+from tq.system import RealClock, RealRandom
 from tq.worker.core import Settings
 from tq.worker.executors.recycling import Recycling
 from tq.worker.handlers import Loaded, load
-from tq.worker.life import reload
-from tq.worker.life.loading import load_told
-from tq.worker.life.signals import LastResort
+from tq.worker.lifecycle import reload
+from tq.worker.lifecycle.import_errors import load_told
+from tq.worker.lifecycle.signals import LastResort
 from tq.worker.log import get_log, kept, set_up
 from tq.worker.process_state.usage import children, versions
 from tq.worker.worker import ANEW, CLOSE_S, END_S, Worker
-from tq.world import RealClock, RealRandom
 
 QUEUE_DEFAULT: Final = "default"
 
@@ -64,8 +65,8 @@ def main(options: Options) -> int:
     Raises:
         TqError: the worker cannot begin or go on: no such module, a queue's name that is none, ...
     """
-    if options.log_level not in logs.LEVELS:
-        raise ConfigError(f"log level {options.log_level!r}: use one of {', '.join(logs.LEVELS)}")
+    if options.log_level not in log_setup.LEVELS:
+        raise ConfigError(f"log level {options.log_level!r}: use one of {', '.join(log_setup.LEVELS)}")
     if options.log_format not in ("text", "json"):
         raise ConfigError(f'log format {options.log_format!r}: use "text" or "json"')
     if options.queues == []:
@@ -85,9 +86,9 @@ def main(options: Options) -> int:
     return code
 
 
-def _errors_of_our_own() -> logs.Raw | None:
+def _errors_of_our_own() -> log_setup.Raw | None:
     """Standard error under another number: the log goes on though a handler closes that one, as daemons do."""
-    if sys.__stderr__ is None or not (sys.stderr is sys.__stderr__ or isinstance(sys.stderr, logs.Printed)):
+    if sys.__stderr__ is None or not (sys.stderr is sys.__stderr__ or isinstance(sys.stderr, log_setup.Printed)):
         return None
     return os.fdopen(os.dup(sys.__stderr__.fileno()), "wb", buffering=0)
 

@@ -20,36 +20,36 @@ import attrs
 import trio
 
 from tq import limits
-from tq.dial.access import Access
 from tq.errors import InternalError, SessionLost, TqError
+from tq.net.options import Access
 from tq.protocol import messages as m
 from tq.protocol.addresses import Addresses
 from tq.protocol.outcomes import Said
 from tq.protocol.peer import Lost
+from tq.system import RealClock, RealRandom
 from tq.worker import resources
-from tq.worker.attempts.ended import Ended
-from tq.worker.attempts.job import Done, Executor, Job
+from tq.worker.attempts.attempt import Done, Executor, Job
+from tq.worker.attempts.completions import Ended
 from tq.worker.attempts.prefetch import HELD_MS
 from tq.worker.context import working
 from tq.worker.core import Settings, State, WorkerCore
+from tq.worker.driver import Shell
 from tq.worker.executors.coroutines import Coroutines
 from tq.worker.executors.processes import ForkServer, Processes
 from tq.worker.executors.recycling import NEVER, Life, Recycling
 from tq.worker.executors.threads import Threads
 from tq.worker.handlers import Loaded
-from tq.worker.life.reload import LET_IN, Watcher
-from tq.worker.life.signals import LastResort, Signals
-from tq.worker.life.slots import Slots
-from tq.worker.life.watch import Loop, Watch
+from tq.worker.lifecycle.reload import LET_IN, Watcher
+from tq.worker.lifecycle.signals import LastResort, Signals
+from tq.worker.lifecycle.stuck_slots import Slots
+from tq.worker.lifecycle.watchdog import Loop, Watch
 from tq.worker.log import get_log
 from tq.worker.middleware import check, dressed, notifier
 from tq.worker.process_state import exits, forks, telemetry
-from tq.worker.process_state.surroundings import Shared
+from tq.worker.process_state.restore import Shared
 from tq.worker.process_state.usage import Usage, rss_bytes
 from tq.worker.session.heartbeats import Beat, Heartbeats, say_last
-from tq.worker.session.registering import fitting
-from tq.worker.shell import Shell
-from tq.world import RealClock, RealRandom
+from tq.worker.session.registration import fitting
 
 if TYPE_CHECKING:
     from tq.worker.executors.asyncio_loop import AsyncioLoop

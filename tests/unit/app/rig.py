@@ -10,11 +10,11 @@ import trio
 from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
 from tq import App
+from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.protocol.outcomes import Said
-from tq.words import COMPLETE, FAIL, SNOOZE
 from tq.worker.attempts.outcomes import ELSEWHERE
 from tq.worker.context import Context
-from tq.worker.executors.frame import acall, call
+from tq.worker.executors.invoke import acall, call
 
 
 @contextmanager

@@ -9,16 +9,16 @@ from typing import Any, Literal
 import trio
 
 from tq.app.definition import Definition
-from tq.app.running import handler_of
-from tq.app.values.codecs import JsonCodec
+from tq.app.invoke import handler_of
+from tq.app.serialization.codecs import JsonCodec
 from tq.errors import StaleFence
+from tq.model.enums import COMPLETE, WAIT
+from tq.model.step_record import Step, read
 from tq.protocol.outcomes import Said
-from tq.steps import Step, read
-from tq.words import COMPLETE, WAIT
 from tq.worker.context import Context
-from tq.worker.executors.frame import acall, call
+from tq.worker.durable.writer import Kept, Row
+from tq.worker.executors.invoke import acall, call
 from tq.worker.handlers import Handler
-from tq.worker.steps.writing import Kept, Row
 
 Loop = Literal["trio", "asyncio", "thread"]
 

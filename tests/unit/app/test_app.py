@@ -15,7 +15,7 @@ from tests.unit.app.rig import Worker, broker, completed, failed
 from tq import App, Fatal, Retry, Snooze, resource
 from tq.client.middleware import ClientMiddleware
 from tq.errors import BrokerUnavailable, ConfigError, InvalidRequest, InvalidState
-from tq.words import FAIL, SNOOZE
+from tq.model.enums import FAIL, SNOOZE
 from tq.worker.handlers import load
 
 

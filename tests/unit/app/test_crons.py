@@ -250,7 +250,7 @@ def test_options_that_make_no_sense_together_are_told(options: Any, said: str) -
 def test_a_schedule_that_an_older_version_took_runs_on_and_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     with memory_broker() as broker:
         with monkeypatch.context() as older:
-            older.setattr("tq.cron.fault_of", lambda *_: None)
+            older.setattr("tq.model.cron.fault_of", lambda *_: None)
             broker.client.set_cron("a", "*/90 * * * *", "clean", overlap="allow")
         broker.advance(3 * 3600)
         found = broker.client.get_cron("a")

@@ -14,8 +14,8 @@ import trio
 from tests.unit.app.shapes import Item
 from tq import resource
 from tq.app.definition import BadArguments, BadResult, Definition
-from tq.app.running import handler_of
-from tq.app.values.codecs import JsonCodec
+from tq.app.invoke import handler_of
+from tq.app.serialization.codecs import JsonCodec
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import Fatal
 from tq.worker.attempts.outcomes import Result

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tq import App, Conflict, InvalidRequest, InvalidState, TaskExpired, TaskFailed
-from tq.cli.explain import what_next
+from tq.cli.commands.explain import what_next
 from tq.errors import ConfigError
 from tq.testing import MemoryBroker, cluster, inline, memory_broker
 

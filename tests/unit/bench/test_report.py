@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tq.bench import facts, report
-from tq.bench.measure import Line
+from tq.bench import host_info, report
+from tq.bench.measurements import Line
 
 LINES = [
     Line("S1", "submits", 2_345, "/s", 2_000, "higher", "one client", is_headline=True),
@@ -18,11 +18,11 @@ LINES = [
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> facts.Facts:
-    return facts.gather(tmp_path_factory.mktemp("facts"), syncs=3, busy_seconds=0.1)
+def here(tmp_path_factory: pytest.TempPathFactory) -> host_info.Facts:
+    return host_info.gather(tmp_path_factory.mktemp("facts"), syncs=3, busy_seconds=0.1)
 
 
-def test_facts_are_of_this_machine(here: facts.Facts) -> None:
+def test_facts_are_of_this_machine(here: host_info.Facts) -> None:
     assert here.cores == len(os.sched_getaffinity(0))
     assert here.sync.count == 3
     assert here.libraries["pysyncobj"] == "0.3.17"
@@ -30,26 +30,26 @@ def test_facts_are_of_this_machine(here: facts.Facts) -> None:
     assert "ns a step" in here.lines()[2]
 
 
-def test_text_names_figure_budget_and_verdict(here: facts.Facts) -> None:
+def test_text_names_figure_budget_and_verdict(here: host_info.Facts) -> None:
     text = report.as_text(here, LINES)
     assert "2,340 /s" in text or "2,350 /s" in text
     assert "≥ 2,000 /s" in text
     assert "MISSED" in text
 
 
-def test_a_figure_stands_beside_the_one_without_what_it_is_about(here: facts.Facts) -> None:
+def test_a_figure_stands_beside_the_one_without_what_it_is_about(here: host_info.Facts) -> None:
     line = Line("tls", "over TLS", 900, "/s", None, "higher", is_headline=True, without=1_200)
     assert "900 /s, without 1,200" in report.as_text(here, [line])
     assert "| over TLS | 900 /s, without 1,200 |" in report.as_markdown(here, [line])
 
 
-def test_json_is_one_document(here: facts.Facts) -> None:
+def test_json_is_one_document(here: host_info.Facts) -> None:
     document = json.loads(report.as_json(here, LINES))
     assert [line["kept"] for line in document["lines"]] == [True, False, None]
     assert document["facts"]["cores"] == here.cores
 
 
-def test_write_replaces_what_stands_between_the_markers(tmp_path: Path, here: facts.Facts) -> None:
+def test_write_replaces_what_stands_between_the_markers(tmp_path: Path, here: host_info.Facts) -> None:
     page = tmp_path / "performance.md"
     page.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n", "utf-8")
     for _ in range(2):
@@ -62,7 +62,7 @@ def test_write_replaces_what_stands_between_the_markers(tmp_path: Path, here: fa
     assert "p99 |" not in text, "headlines alone"
 
 
-def test_figures_of_several_nodes_have_a_place_of_their_own(tmp_path: Path, here: facts.Facts) -> None:
+def test_figures_of_several_nodes_have_a_place_of_their_own(tmp_path: Path, here: host_info.Facts) -> None:
     page = tmp_path / "performance.md"
     first, last = report.markers(3)
     page.write_text(f"{report.BEGIN}\none\n{report.END}\n{first}\nold\n{last}\nafter\n", "utf-8")
@@ -84,14 +84,14 @@ def test_write_refuses_a_page_without_markers(tmp_path: Path) -> None:
 
 
 def test_memory_and_processor_time_of_a_process() -> None:
-    anonymous, resident = facts.memory_mb(os.getpid())
+    anonymous, resident = host_info.memory_mb(os.getpid())
     assert 1 < anonymous <= resident
-    assert facts.processor_seconds(os.getpid()) > 0
+    assert host_info.processor_seconds(os.getpid()) > 0
 
 
 def test_the_share_of_others_is_of_the_time_between_two_calls() -> None:
     looks = iter([(100.0, 40.0), (110.0, 43.0), (110.05, 43.05), (120.0, 43.0), (130.0, 60.0)])
-    others = facts.Others(lambda: next(looks))
+    others = host_info.Others(lambda: next(looks))
     assert others.percent() == 30
     assert others.percent() == 30, "too soon to tell"
     assert others.percent() == 0
@@ -99,8 +99,8 @@ def test_the_share_of_others_is_of_the_time_between_two_calls() -> None:
 
 
 def test_our_own_work_is_not_that_of_others() -> None:
-    before = facts.processor_use()
+    before = host_info.processor_use()
     sum(number * number for number in range(2_000_000))
-    after = facts.processor_use()
+    after = host_info.processor_use()
     ours = (after[0] - before[0]) - (after[1] - before[1])
     assert ours > 0

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tq.bench import facts, report, run
-from tq.bench.measure import Line
+from tq.bench import host_info, report, run
+from tq.bench.measurements import Line
 from tq.bench.processes import ProcessFailed
 from tq.bench.scenarios import Scale
 
@@ -30,7 +30,7 @@ def broken(_scale: Scale) -> Iterator[Line]:
 @pytest.fixture(autouse=True)
 def scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "SCENARIOS", {"F": fast, "L": later, "broken": broken})
-    monkeypatch.setattr(run.facts, "gather", partial(facts.gather, syncs=3, busy_seconds=0.01))
+    monkeypatch.setattr(run.facts, "gather", partial(host_info.gather, syncs=3, busy_seconds=0.01))
 
 
 def test_text_has_every_line(capsys: pytest.CaptureFixture[str]) -> None:

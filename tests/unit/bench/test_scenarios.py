@@ -8,10 +8,10 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tq.bench import apply, scenarios
-from tq.bench.bed import Load
+from tq.bench import apply_cost, scenarios
 from tq.bench.scenarios import FULL, QUICK, SCENARIOS, rate
-from tq.world import RealClock
+from tq.bench.testbed import Load
+from tq.system import RealClock
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
 
@@ -74,9 +74,9 @@ def test_quick_is_less_in_everything() -> None:
 
 
 def test_apply_measures_three_kinds_of_entries_on_each_store() -> None:
-    with apply.stores() as stores:
+    with apply_cost.stores() as stores:
         for store in stores.values():
-            figures = apply.best(apply.Bench(store, RealClock().monotonic_s), 200)
+            figures = apply_cost.best(apply_cost.Bench(store, RealClock().monotonic_s), 200)
             assert set(figures) >= {"submit", "claim", "report"}
             assert all(figure > 0 for figure in figures.values())
 

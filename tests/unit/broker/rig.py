@@ -19,20 +19,20 @@ import attrs
 from tq import config, limits
 from tq.auth.api_keys import ApiKey
 from tq.broker.broker import Broker
-from tq.broker.leader.services import service
+from tq.broker.core import periodic
 from tq.errors import TqError, from_wire
+from tq.model.enums import Outcome
+from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.raft.driver import Passes
+from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
-from tq.raft.sync import InlineSync
 from tq.sim.client import KERNEL_BYTES, SimClient
 from tq.sim.clock import VirtualClock
+from tq.sim.delayed_sync import LateSync
 from tq.sim.disk import SimDisk
-from tq.sim.late_sync import LateSync
 from tq.sim.random import SeededRandom
-from tq.spec import Spec, encode
 from tq.store.memory import MemoryStore
-from tq.words import Outcome
 
 LEASES = config.LeasesSection(lease_ms=3_000, heartbeat_ms=1_000, session_ms=4_000)
 CONFIG = config.Config(leases=LEASES)
@@ -211,7 +211,7 @@ class World:
     def advance_ms(self, by_ms: int) -> None:
         """Time passes; the broker looks as often as its own loop would, in hours less often."""
         self.settle()
-        period_ms = max(service.PERIOD_MS, by_ms // LOOKS_MAX)
+        period_ms = max(periodic.PERIOD_MS, by_ms // LOOKS_MAX)
         while by_ms > 0:
             step = min(by_ms, period_ms)
             by_ms -= step

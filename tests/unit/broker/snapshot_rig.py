@@ -6,8 +6,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from tq.broker.long_work import Job
-from tq.raft.committed import Installation
+from tq.broker.core.background import Job
+from tq.raft.commit_queue import Installation
 from tq.raft.snapshots import DIRECTORY, SnapshotSource
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk

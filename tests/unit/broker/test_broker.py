@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.broker.rig import Peer, World, complete, id_of, lease, task, task_id
 from tq import limits
-from tq.broker.forwarding.routing import HOLD_MS
-from tq.broker.leader.services.service import PERIOD_MS, REST_MS
+from tq.broker.core.periodic import PERIOD_MS, REST_MS
+from tq.broker.core.routing import HOLD_MS
 from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
 from tq.protocol.connection import ClientConnection
 from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
-
-from .rig import Peer, World, complete, id_of, lease, task, task_id
 
 
 def test_a_task_goes_through():

@@ -17,19 +17,18 @@ import pytest
 import structlog
 import trio
 
-from tq import config, world
+from tests.unit.broker.rig import task, task_id
+from tests.unit.broker.server.test_health import exchange, get
+from tests.unit.broker.server.test_listen import Client, free_port
+from tq import config, system
 from tq.auth import api_keys
 from tq.broker import run
-from tq.broker.leader.services.service import PERIOD_MS, REST_MS
+from tq.broker.core.periodic import PERIOD_MS, REST_MS
 from tq.broker.run import serve
 from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
-from tq.raft import identity
-from tq.raft.recovery import open_journal
-
-from .rig import task, task_id
-from .test_health import exchange, get
-from .test_listen import Client, free_port
+from tq.raft.log.recovery import open_journal
+from tq.raft.membership import bootstrap
 
 
 @pytest.fixture(autouse=True)
@@ -136,7 +135,7 @@ async def test_sighup_ends_it_only_when_its_terminal_was_closed(settings, monkey
 
 
 async def test_metrics_are_for_who_may_read(settings, tmp_path):
-    key = api_keys.new(world.RealRandom()).text
+    key = api_keys.new(system.RealRandom()).text
     file = tmp_path / "admin"
     file.touch(0o600)
     file.write_text(key)
@@ -205,7 +204,7 @@ async def test_a_failed_sync_ends_it_and_nothing_more_is_acknowledged(settings, 
                     def broken(_self: Any) -> None:
                         raise OSError(errno.EIO, "input/output error")
 
-                    monkeypatch.setattr(world.RealFile, "sync", broken)
+                    monkeypatch.setattr(system.RealFile, "sync", broken)
                     rid = await client.send(m.SubmitTask, [task(2)])
                     await client.until_closed()
                     accepted.append(rid in client.answers)
@@ -224,7 +223,7 @@ def main(settings: config.Config, capsys: pytest.CaptureFixture[str]) -> str:
 
 
 def test_another_broker_on_the_data(settings, capsys):
-    disk = world.RealDisk(settings.node.data_dir)
+    disk = system.RealDisk(settings.node.data_dir)
     disk.lock()
     said = main(settings, capsys)
     disk.unlock()
@@ -238,7 +237,7 @@ def test_another_program_on_the_address(settings, capsys, field):
         said = main(settings, capsys)
     assert f"node.{field}" in said
     assert "another broker" in said
-    world.RealDisk(settings.node.data_dir).lock()  # it was let go
+    system.RealDisk(settings.node.data_dir).lock()  # it was let go
 
 
 def test_a_folder_that_cannot_be_made(settings, capsys, tmp_path):
@@ -250,8 +249,8 @@ def test_a_folder_that_cannot_be_made(settings, capsys, tmp_path):
 
 def test_a_node_of_several_whose_file_names_no_other(settings, capsys):
     members = {name: name.encode() * 8 for name in ("n1", "n2", "n3")}
-    record = identity.Record("n1", members["n1"], b"c" * 16, members, is_formed=True)
-    identity._write(world.RealDisk(settings.node.data_dir), record)
+    record = bootstrap.Record("n1", members["n1"], b"c" * 16, members, is_formed=True)
+    bootstrap._write(system.RealDisk(settings.node.data_dir), record)
     said = main(settings, capsys)
     assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3: list them there" in said
 
@@ -313,8 +312,8 @@ async def test_limits_that_open_between_two_looks_do_not_wait_for_the_next(
 async def test_who_was_removed_hears_that_and_not_that_its_log_is_damaged(
     settings: config.Config, tmp_path: Path, is_removed: bool
 ) -> None:
-    disk = world.RealDisk(str(tmp_path))
-    open_journal(disk, world.RealRandom(), floor_index=0).close()
+    disk = system.RealDisk(str(tmp_path))
+    open_journal(disk, system.RealRandom(), floor_index=0).close()
     for file in (tmp_path / "raft").glob("term-*"):
         file.unlink()
 
@@ -322,7 +321,7 @@ async def test_who_was_removed_hears_that_and_not_that_its_log_is_damaged(
         return is_removed
 
     process: Any = SimpleNamespace(
-        config=settings, disk=disk, clock=world.RealClock(), random=world.RealRandom(),
+        config=settings, disk=disk, clock=system.RealClock(), random=system.RealRandom(),
         identity=SimpleNamespace(members={}, joins=False), peers=SimpleNamespace(was_removed=was_removed),
     )  # fmt: skip
     with nullcontext() if is_removed else pytest.raises(DataDamaged, match="term and vote"):

@@ -28,7 +28,7 @@ from tq.client.models import (
     TaskInfo,
     WorkerInfo,
 )
-from tq.client.step_verbs import StepPage
+from tq.client.operations.steps import StepPage
 
 ID = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
 RAW = bytes.fromhex(ID.replace("-", ""))

@@ -7,7 +7,7 @@ import re
 import pytest
 from typer.testing import CliRunner
 
-from tq.cli import reference
+from tests.tools.docs import cli_reference
 from tq.cli.main import COMMANDS, new_app
 
 
@@ -31,7 +31,7 @@ def test_connection_options_have_their_own_section(name: str) -> None:
 
 
 def test_help_shows_no_python_types_or_repeated_defaults() -> None:
-    for name, _command in reference.commands():
+    for name, _command in cli_reference.commands():
         shown = help_of(*name.split())
         assert not re.search(r"<(str|int|float|list|path)", shown, re.IGNORECASE), name
         assert not re.search(r"\[default:[^\]]*\]\.?\s+\[default:", shown), name

@@ -288,7 +288,7 @@ def test_config_init_writes_what_a_broker_takes(tmp_path: Path, nodes: int) -> N
 
 def test_a_terminal_breaks_lines_between_words_and_never_an_id() -> None:
     from tests.unit.cli.fake import ID
-    from tq.cli.out import wrapped
+    from tq.cli.console import wrapped
 
     text = f"next: tq retry {ID} runs it again, attempts from 0\nshort"
     assert wrapped(text, 40, 6) == f"next: tq retry\n      {ID}\n      runs it again, attempts from 0\nshort"

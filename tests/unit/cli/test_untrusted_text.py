@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cli.fake import ID, NOW, FakeClient, FakeEvents, run, task
 from tq.client.models import Attempt, TaskEvent
-from tq.client.step_verbs import StepInfo, StepPage
+from tq.client.operations.steps import StepInfo, StepPage
 
 HOSTILE = "x\nforged\tfield\rforged\u2028forged\x1b]0;title\x07\x1b[8m\x9b2J"
 

@@ -8,8 +8,8 @@ from typing import Any
 import trio
 
 from tests.unit.client.fake_broker import Answer
-from tq.client.asynchronous import AsyncClient
-from tq.dial.dialing import Way
+from tq.client.async_client import AsyncClient
+from tq.net.connect import Way
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, BrokerConnection, ConnectionClosed
 

@@ -8,16 +8,16 @@ import time
 from typing import Any
 
 from tq.errors import TqError, to_wire
-from tq.machine import commands as c
-from tq.machine.apply import Machine, encode_entry
-from tq.machine.tasks import jobs
-from tq.machine.views import queries
-from tq.machine.views.dry_run import dry_run
-from tq.machine.views.filters import Filter
-from tq.machine.views.show import show
+from tq.model.enums import ENDS, JOB_VERBS
 from tq.protocol import messages as m
+from tq.statemachine import commands as c
+from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.tasks import bulk_jobs
+from tq.statemachine.views import queries
+from tq.statemachine.views.dry_run import dry_run
+from tq.statemachine.views.filters import Filter
+from tq.statemachine.views.task_view import show
 from tq.store.memory import MemoryStore
-from tq.words import ENDS, JOB_VERBS
 
 END_NAMES = {state.name.lower() for state in ENDS}
 
@@ -82,7 +82,11 @@ class MachineBroker:
             case m.Jobs():
                 for operation in queries.jobs_unfinished(txn):
                     apply(c.JobStep(operation, self.job_slice))
-                found = jobs.listed(txn, 100, request.cursor)[0] if request.id is None else [jobs.find(txn, request.id)]
+                found = (
+                    bulk_jobs.listed(txn, 100, request.cursor)[0]
+                    if request.id is None
+                    else [bulk_jobs.find(txn, request.id)]
+                )
                 return m.JobsReply(rid, self.machine.index, found, None)
             case m.DryRun():
                 wanted, now_ms = Filter.of_map(request.filter), queries.log_time_ms(txn)

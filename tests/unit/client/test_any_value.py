@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 
 from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
-from tests.unit.client.test_blocking import TASK
+from tests.unit.client.test_sync_client import TASK
 from tq import AsyncClient, Client, GroupSpec, Retry, Session, TaskSpec, Unique
 from tq.client.filters import Filters
-from tq.client.session import SessionVerbs
+from tq.client.operations.session import SessionVerbs
+from tq.client.operations.tasks import Verbs
 from tq.client.specs import TaskFields, encode
-from tq.client.verbs import Verbs
 from tq.errors import InvalidRequest, ProtocolError, TqError
 from tq.protocol import messages as m
 

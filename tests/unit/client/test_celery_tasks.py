@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from tests.unit.client.fake_broker import FakeBroker
 from tq import Client, limits
 from tq.client import celery_tasks
-from tq.client.arguments import CHARS_MAX, arguments_of
-from tq.contrib.under_celery.messages import message_of
+from tq.client.args_preview import CHARS_MAX, arguments_of
+from tq.contrib.celery_transport.messages import message_of
 from tq.errors import PermissionDenied, Unsupported, to_wire
 from tq.protocol import messages as m
 

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from tq.client.clock import SteadyClock
-from tq.world import RealClock
+from tq.system import RealClock
 
 HOUR_MS = 3_600_000
 

@@ -12,9 +12,9 @@ import pytest
 from tests.unit.client.rig import Rig
 from tq import App
 from tq.client.core import Call, ClientCore, Connect, State, Subscription
-from tq.contrib import links
-from tq.dial.access import Access
+from tq.contrib import celery_clients
 from tq.errors import BrokerUnavailable
+from tq.net.options import Access
 from tq.protocol import messages as m
 from tq.protocol.addresses import Addresses, parse, show
 from tq.protocol.cluster_pin import NO_CLUSTER, REPLACEMENT_WAIT_MS, ClusterPin, WrongBroker
@@ -209,7 +209,7 @@ def test_a_switch_is_logged(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_later_clients_of_an_app_or_of_celery_share_the_pin() -> None:
     app, url = App("pinned.test:1,pinned.test:2"), "tq://pinned.test:3,pinned.test:4"
-    for new_client in (app._connect, lambda: links.new_client(url, {})):
+    for new_client in (app._connect, lambda: celery_clients.new_client(url, {})):
         with new_client() as first, new_client() as second:
             one, two = first._access.addresses
             first._access.pin.check(Node(OURS).hello(), one)

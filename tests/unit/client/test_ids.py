@@ -11,7 +11,7 @@ from tq.client.ids import IdMaker, KeyedIds, to_bytes, to_text
 from tq.errors import InvalidRequest
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
-from tq.world import RealClock, RealRandom
+from tq.system import RealClock, RealRandom
 
 
 def made(maker: IdMaker, count: int) -> list[bytes]:

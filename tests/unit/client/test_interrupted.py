@@ -20,10 +20,10 @@ import pytest
 
 from tests.unit.client.fake_broker import FakeBroker, created
 from tests.unit.client.positions import Interrupted, apart, at, interrupt, some_of
-from tests.unit.client.test_blocking import ID, TASK, assert_no_client_thread, grant
+from tests.unit.client.test_sync_client import ID, TASK, assert_no_client_thread, grant
 from tq import Client, TaskSpec
-from tq.client import shell
 from tq.client.core import ClientCore
+from tq.client.io import sync_driver
 from tq.errors import BrokerUnavailable, InvalidState
 from tq.protocol import messages as m
 
@@ -33,8 +33,8 @@ SEED = 20
 @pytest.fixture(autouse=True, params=["alone", "by the thread"])
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """How each call goes that can: its caller writes and reads, or the client's thread does."""
-    monkeypatch.setattr(shell, "REST_MS", 0)
-    monkeypatch.setattr(shell, "LEND_MS", 300)
+    monkeypatch.setattr(sync_driver, "REST_MS", 0)
+    monkeypatch.setattr(sync_driver, "LEND_MS", 300)
     if request.param != "alone":
         monkeypatch.setattr(ClientCore, "is_idle", False)
     return str(request.param)
@@ -128,7 +128,7 @@ def test_a_thread_that_dies_as_it_is_born_is_replaced(monkeypatch: pytest.Monkey
         starts.append(function)
         return start(function, args) if len(starts) > 2 else start(sys.exit, ())
 
-    monkeypatch.setattr(shell, "LOOK_MS", 10)
+    monkeypatch.setattr(sync_driver, "LOOK_MS", 10)
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         monkeypatch.setattr(_thread, "start_new_thread", stillborn)
         check(client, "after two of them")

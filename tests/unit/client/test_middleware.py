@@ -13,12 +13,12 @@ import pytest
 
 from tests.unit.client.fake_broker import FakeBroker, created
 from tq import Client, ClientMiddleware, Submitted, TaskSpec
-from tq.client.asynchronous import AsyncClient
+from tq.client.async_client import AsyncClient
+from tq.client.effects import T, Verb
 from tq.client.middleware import Chain
-from tq.client.steps import T, Verb
 from tq.errors import Backpressure, BatchRefused, Conflict, InvalidRequest, TqError, to_wire
+from tq.model.task_spec import parse
 from tq.protocol import messages as m
-from tq.spec import parse
 
 ID = bytes(range(16))
 Call = Callable[..., Any]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tq.client import models, records
+from tq.client import decode, models
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec, encode
 from tq.errors import Conflict, NotFound, to_wire
-from tq.machine.attempts.history import COMPLETED
-from tq.machine.views.show import HISTORY_FIELDS, TASK_FIELDS
-from tq.task_options import NOTES
-from tq.words import KEY_HEADER, State
+from tq.model.enums import KEY_HEADER, State
+from tq.model.task_options import NOTES
+from tq.statemachine.attempts.history import COMPLETED
+from tq.statemachine.views.task_view import HISTORY_FIELDS, TASK_FIELDS
 
 ID = bytes(range(16))
 TEXT = "00010203-0405-0607-0809-0a0b0c0d0e0f"
@@ -32,7 +32,7 @@ TASK = {
 def test_every_field_of_a_task_has_its_place() -> None:
     assert set(TASK) == set(TASK_FIELDS)
     assert set(TASK["history"][0]) == set(HISTORY_FIELDS)  # type: ignore[index]
-    info = records.task_info(TASK, 77)
+    info = decode.task_info(TASK, 77)
     assert info.more == {}
     assert all(getattr(info, name) == "n" for name in NOTES)
     assert info.history[0].more == {}
@@ -48,33 +48,31 @@ def test_every_field_of_a_task_has_its_place() -> None:
 
 def test_a_promise_shows_its_key() -> None:
     promise = {**TASK, "headers": {KEY_HEADER: "order-17"}}
-    assert records.task_info({**promise, "payload": b"{}"}, 1).arguments == "key='order-17'"
-    assert (
-        records.task_info({**promise, "payload": b'{"question": "?"}'}, 1).arguments == "key='order-17', question='?'"
-    )
+    assert decode.task_info({**promise, "payload": b"{}"}, 1).arguments == "key='order-17'"
+    assert decode.task_info({**promise, "payload": b'{"question": "?"}'}, 1).arguments == "key='order-17', question='?'"
 
 
 def test_progress_of_a_running_task() -> None:
     said = {"done": 1.5, "total": None, "note": "n", "at_ms": 2500}
-    info = records.task_info({**TASK, "state": "running", "progress": said, "progress_known": True}, 1)
+    info = decode.task_info({**TASK, "state": "running", "progress": said, "progress_known": True}, 1)
     assert info.progress == models.Progress(1.5, None, "n", 2.5)
-    unknown = records.task_info({**TASK, "state": "running", "progress": None, "progress_known": False}, 1)
+    unknown = decode.task_info({**TASK, "state": "running", "progress": None, "progress_known": False}, 1)
     assert (unknown.progress, unknown.progress_known) == (None, False)
 
 
 def test_unknown_fields_are_kept_aside() -> None:
-    info = records.task_info({**TASK, "colour": "red"}, 1)
+    info = decode.task_info({**TASK, "colour": "red"}, 1)
     assert info.more == {"colour": "red"}
 
 
 def test_a_task_without_its_parts() -> None:
     row = {name: value for name, value in TASK.items() if name not in ("payload", "result", "history", "error")}
-    info = records.task_info({**row, "state": "pending", "fence": 0}, 1)
+    info = decode.task_info({**row, "state": "pending", "fence": 0}, 1)
     assert (info.payload, info.result, info.history, info.error, info.ended) == (None, None, (), None, False)
 
 
 def test_queues_and_workers() -> None:
-    queue = records.queue_info(
+    queue = decode.queue_info(
         {
             **dict.fromkeys((state.name.lower() for state in State), 0),
             "name": "mail", "pending": {"low": 1, "normal": 2, "high": 3},
@@ -82,7 +80,7 @@ def test_queues_and_workers() -> None:
         }
     )  # fmt: skip
     assert (queue.pending_total, queue.oldest_ready_at, queue.oldest_ready_age, queue.more) == (6, 4.0, 1.5, {})
-    worker = records.worker_info(
+    worker = decode.worker_info(
         {
             "session": ID, "name": "w", "types": ["echo"], "queues": ["default"], "running": 1, "opened_ms": 1000,
             "heard_ms": 2000, "draining": False, "info": {}, "stats": {"cpu_percent": 5},
@@ -125,7 +123,7 @@ def test_changes_jobs_and_events() -> None:
 
 def test_a_grant_gives_the_task_as_it_was_submitted() -> None:
     raw = encode(TaskSpec("echo", b"p", headers={"a": "b"}, tags=["t"]), ID)
-    grant = records.grant([raw, 2, 1, 4096, 30_000, None, 5000])
+    grant = decode.grant([raw, 2, 1, 4096, 30_000, None, 5000])
     assert (grant.id, grant.type, grant.payload, grant.queue, grant.priority) == (TEXT, "echo", b"p", "default", 150)
     assert (grant.attempt, grant.crashes, grant.fence, grant.lease) == (2, 1, 4096, 30.0)
     assert (grant.timeout, grant.deadline, grant.headers, grant.tags) == (None, 5.0, {"a": "b"}, ("t",))

@@ -10,8 +10,6 @@ from typing import Any
 import attrs
 import pytest
 
-from tq import cbor
-from tq import spec as wire
 from tq.client.specs import (
     CONTENT_TYPE_DEFAULT,
     After,
@@ -24,8 +22,10 @@ from tq.client.specs import (
     encode,
 )
 from tq.errors import InvalidRequest
-from tq.spec import Spec, parse
-from tq.task_options import FIELDS, Duration, Text
+from tq.model import cbor
+from tq.model import task_spec as wire
+from tq.model.task_options import FIELDS, Duration, Text
+from tq.model.task_spec import Spec, parse
 
 ID = b"i" * 16
 

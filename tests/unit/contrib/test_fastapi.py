@@ -1,4 +1,4 @@
-"""Lifespan and answers, without a broker; ``tests/cluster/test_contrib.py`` has one."""
+"""Lifespan and answers, without a broker; ``tests/integration/cluster/test_contrib.py`` has one."""
 
 from __future__ import annotations
 

@@ -13,8 +13,8 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from tq import limits, sleep
 from tq.app.app import App
-from tq.client.blocking import Client
 from tq.client.specs import Retry, TaskSpec
+from tq.client.sync_client import Client
 from tq.contrib.opentelemetry import TracingClient, TracingWorker
 from tq.errors import BrokerUnavailable, NotFound, TaskFailed
 from tq.testing import MemoryBroker, memory_broker

@@ -1,4 +1,4 @@
-"""Which errors are reported. That they arrive: ``tests/cluster/test_sentry.py``."""
+"""Which errors are reported. That they arrive: ``tests/integration/cluster/test_sentry.py``."""
 
 from __future__ import annotations
 

@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tq import cbor, limits
+from tests.unit.protocol.cases import CASES, ERROR, ID, OP, SESSION
+from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError, Unsupported
+from tq.model import cbor
 from tq.protocol import codec
 from tq.protocol import fields as f
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, name_of
 from tq.protocol.frames import FrameReader
 from tq.protocol.messages import Message
-
-from .cases import CASES, ERROR, ID, OP, SESSION
 
 EXAMPLES_MAX = 20_000 if os.environ.get("TQ_LONG") else 400
 NAMES = [f"{at}-{type(message).__name__}" for at, (message, _) in enumerate(CASES)]

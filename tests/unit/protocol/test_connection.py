@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tq import cbor, limits
+from tq import limits
 from tq.errors import BrokerUnavailable, InvalidRequest, ProtocolError, TqError, Unsupported, from_wire, to_wire
+from tq.model import cbor
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
 from tq.protocol.connection import (

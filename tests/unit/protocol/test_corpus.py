@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.protocol.test_connection import Pair
 from tq.errors import ProtocolError
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, BrokerConnection, ClientConnection, ConnectionClosed, Refused
-
-from .test_connection import Pair
 
 FILES = sorted((Path(__file__).parent / "corpus").glob("*.txt"))
 

@@ -9,19 +9,20 @@ from pathlib import Path
 import attrs
 import pytest
 
+from tests.tools.docs import protocol_vectors
 from tests.unit.broker.rig import World
-from tests.unit.protocol import vectors
-from tq import errors, limits, spec
+from tq import errors, limits
 from tq.errors import ERRORS
-from tq.machine.queues.queue_settings import CHECKS, LATER, QueueSettings
-from tq.machine.views.show import HISTORY_FIELDS, TASK_FIELDS
+from tq.model import task_spec
+from tq.model.enums import EventKind, State, SubmitOutcome
+from tq.model.task_options import NOTES
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, decode, name_of
 from tq.protocol.connection import BrokerConnection, ClientConnection
 from tq.protocol.connection import State as ConnectionState
 from tq.protocol.messages import Message
-from tq.task_options import NOTES
-from tq.words import EventKind, State, SubmitOutcome
+from tq.statemachine.queues.queue_settings import CHECKS, LATER, QueueSettings
+from tq.statemachine.views.task_view import HISTORY_FIELDS, TASK_FIELDS
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
 FLAT = " ".join(DOCUMENT.split())
@@ -53,7 +54,7 @@ def test_the_conversation_can_be_held() -> None:
 
 
 def test_specs() -> None:
-    found = [spec.parse(bytes.fromhex("".join(text.split()))) for text in blocks("spec")]
+    found = [task_spec.parse(bytes.fromhex("".join(text.split()))) for text in blocks("spec")]
     plain = found[0]
     assert (plain.type, plain.payload) == ("echo", b"hello")
     assert found[1:] == [
@@ -125,12 +126,12 @@ def test_error_codes() -> None:
 
 
 def test_options() -> None:
-    assert vectors.completed(DOCUMENT) == DOCUMENT, "run python -m tests.unit.protocol.vectors"
+    assert protocol_vectors.completed(DOCUMENT) == DOCUMENT, "run python -m tests.tools.docs.protocol_vectors"
     table = DOCUMENT.split("\n| Number | Option |")[1].split("\n\n")[0]
     rows = re.findall(r"^\| (\d+) \| (\w+) \|", table, re.MULTILINE)
     named = [(int(number), name) for number, name in rows]
-    assert sorted(named) == sorted((int(option), option.name.lower()) for option in spec.Option)
-    defaults = spec.Spec(b"", "", b"")
+    assert sorted(named) == sorted((int(option), option.name.lower()) for option in task_spec.Option)
+    defaults = task_spec.Spec(b"", "", b"")
     assert f"`{list(defaults.retry)}`" in DOCUMENT
     assert f"`{defaults.content_type}`" in DOCUMENT
     assert f"| {defaults.result_ttl_ms} |" in DOCUMENT
@@ -192,6 +193,8 @@ def test_bounds(row: str, value: int) -> None:
 
 def test_the_vectors_are_those_of_the_code() -> None:
     """docs/protocol.json, for clients in other languages."""
-    assert vectors.FILE.read_text("utf-8") == vectors.text(), "run python -m tests.unit.protocol.vectors"
-    for message in json.loads(vectors.text())["messages"]:
+    assert protocol_vectors.FILE.read_text("utf-8") == protocol_vectors.text(), (
+        "run python -m tests.tools.docs.protocol_vectors"
+    )
+    for message in json.loads(protocol_vectors.text())["messages"]:
         assert message["examples"], message["name"]

@@ -6,11 +6,11 @@ from typing import Any
 
 from pysyncobj.node import Node as Member
 
-from tq.raft.committed import Entry
-from tq.raft.journal import Journal
+from tq.raft.commit_queue import Entry
+from tq.raft.log.journal import Journal
+from tq.raft.log.recovery import open_journal
+from tq.raft.log.sync import InlineSync, SyncStrategy
 from tq.raft.node import Node
-from tq.raft.recovery import open_journal
-from tq.raft.sync import InlineSync, SyncStrategy
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom

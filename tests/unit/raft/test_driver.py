@@ -7,17 +7,16 @@ import pytest
 import trio
 import trio.testing
 
+from tests.unit.raft.rig import depose, node_on
 from tq import limits
 from tq.errors import InternalError, StorageFailed
 from tq.raft import driver
-from tq.raft.committed import Entry
+from tq.raft.commit_queue import Entry
+from tq.raft.log.sync import ThreadSync
 from tq.raft.node import Node
-from tq.raft.reads import ReadEnd
-from tq.raft.sync import ThreadSync
+from tq.raft.read_index import ReadEnd
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
-
-from .rig import depose, node_on
 
 
 class Broker:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.raft.scripted_peers import Desk, ack, append
 from tq.errors import NotLeader
-from tq.raft.adapter import Role
 from tq.raft.elections import Elections
 from tq.raft.messages import PreVote, PreVoteReply, RequestVote, Stale, TimeoutNow, Vote
+from tq.raft.pysyncobj_adapter import Role
 from tq.sim.random import SeededRandom
-
-from .desk import Desk, ack, append
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tq import limits
 from tq.errors import ProtocolError
 from tq.raft import messages
-from tq.raft.members import Voters, pack
+from tq.raft.log.voter_lists import Voters, pack
 from tq.raft.messages import (
     Ack,
     Append,

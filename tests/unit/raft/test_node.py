@@ -2,20 +2,19 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.group import SimGroup
+from tests.simulation.cluster.group import SimGroup
+from tests.unit.raft.rig import commit, leader_on, node_on, take_all
 from tq import limits
 from tq.errors import DataDamaged, InternalError, NotLeader, StorageFailed, Unsupported
-from tq.raft.adapter import Role
-from tq.raft.committed import Entry
+from tq.raft.commit_queue import Entry
+from tq.raft.log.sync import InlineSync, ThreadSync
 from tq.raft.node import Node
-from tq.raft.sync import InlineSync, ThreadSync
+from tq.raft.pysyncobj_adapter import Role
 from tq.sim.clock import VirtualClock
+from tq.sim.delayed_sync import LateSync
 from tq.sim.disk import SimDisk
-from tq.sim.late_sync import LateSync
 from tq.sim.random import SeededRandom
-from tq.world import RealClock, RealDisk, RealRandom
-
-from .rig import commit, leader_on, node_on, take_all
+from tq.system import RealClock, RealDisk, RealRandom
 
 
 def test_one_turn_makes_a_leader_and_one_commits_an_entry():

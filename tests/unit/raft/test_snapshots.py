@@ -7,19 +7,18 @@ import errno
 import attrs
 import pytest
 
+from tests.unit.raft.rig import node_on
+from tests.unit.raft.scripted_peers import Desk, ack, append, reject
 from tq import limits
 from tq.errors import DataDamaged, InternalError
-from tq.raft.adapter import Role
-from tq.raft.members import Voters, pack
+from tq.raft.log.recovery import open_journal
+from tq.raft.log.voter_lists import Voters, pack
 from tq.raft.messages import Append, Reject, SnapshotAck, SnapshotPart, Stale, encode
-from tq.raft.recovery import open_journal
+from tq.raft.pysyncobj_adapter import Role
 from tq.raft.snapshots import DIRECTORY, FileSource, Incoming, SnapshotId, digest_of, new_digest, pending_snapshot
+from tq.sim.delayed_sync import LateSync
 from tq.sim.disk import PowerLoss, SimDisk, SimFile
-from tq.sim.late_sync import LateSync
 from tq.sim.random import SeededRandom
-
-from .desk import Desk, ack, append, reject
-from .rig import node_on
 
 PART_FIELDS = [field.name for field in attrs.fields(SnapshotPart)]
 DATA = bytes(range(256)) * 20

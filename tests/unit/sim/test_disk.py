@@ -1,4 +1,5 @@
-"""What the simulated disk does that a real one does only on a bad day. What both do is in tests/conformance."""
+"""What the simulated disk does that a real one does only on a bad day. What both do is in
+tests/integration/conformance."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.sim.fake_story import FakeStory
+from tests.unit.sim.fake_scenario import FakeStory
 from tq.errors import InternalError
 from tq.sim.clock import VirtualClock
 from tq.sim.verify import Tally, repeat, verify

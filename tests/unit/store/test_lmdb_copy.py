@@ -1,5 +1,5 @@
 """Copies of a store that is in use: by another thread, cut off at any time. What a
-copy is stands in tests/conformance."""
+copy is stands in tests/integration/conformance."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import CopyFailed, ReaderEnded
 from tq.store.tables import Table
-from tq.world import RealDisk
+from tq.system import RealDisk
 
 TASKS = Table.TASKS
 ROWS = 4_000

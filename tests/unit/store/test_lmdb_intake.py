@@ -12,7 +12,7 @@ from tq.sim.clock import VirtualClock
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_FORMAT_KEY, StoreIntake
 from tq.store.tables import Table
-from tq.world import RealDisk
+from tq.system import RealDisk
 
 TASKS = Table.TASKS
 

@@ -1,4 +1,5 @@
-"""What is LMDB's alone: faults of the map, the file and the disk. What all stores do is in tests/conformance."""
+"""What is LMDB's alone: faults of the map, the file and the disk. What all stores do is in
+tests/integration/conformance."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import STORE_FORMAT_KEY, ReaderEnded, StoreFull
 from tq.store.tables import Table
-from tq.world import RealDisk, RealFile
+from tq.system import RealDisk, RealFile
 
 TASKS, SPECS = Table.TASKS, Table.SPECS
 PAGE_BYTES = 4096
@@ -339,7 +340,7 @@ from tq.errors import StorageFailed
 from tq.sim.clock import VirtualClock
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
-from tq.world import RealDisk, RealFile
+from tq.system import RealDisk, RealFile
 disk = RealDisk(sys.argv[1])
 disk.free_bytes = lambda: 0
 store = LmdbStore.open(disk, "store", VirtualClock())

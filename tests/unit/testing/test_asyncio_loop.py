@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.testing.handlers import Book, handlers
 from tq import Context
-from tq.testing import baton, cluster, memory_broker
+from tq.testing import cluster, loop_handoff, memory_broker
 from tq.worker.handlers import Handlers
 
 
@@ -69,7 +69,7 @@ def test_real_work_is_waited_for() -> None:
 
 def test_the_threads_of_a_loop_end_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """However few turns it has: what ends them is real work, too."""
-    monkeypatch.setattr(baton, "ENDINGS_MAX", 2)
+    monkeypatch.setattr(loop_handoff, "ENDINGS_MAX", 2)
     found = Handlers()
 
     @found.handler("works", executor="asyncio")

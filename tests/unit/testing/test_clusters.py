@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.testing.handlers import Book, handlers
 from tq import BrokerUnavailable, InvalidRequest, InvalidState, Retry
-from tq.sim.checkers.breach import Breach
+from tq.sim.checkers.violation import Breach
 from tq.store.tables import Table
 from tq.testing import cluster
 

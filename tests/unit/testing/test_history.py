@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.testing.handlers import Book, handlers
 from tq import BrokerUnavailable, Retry
-from tq.sim.checkers.breach import Breach
+from tq.sim.checkers.violation import Breach
 from tq.testing import MemoryBroker, cluster, memory_broker
 from tq.testing.history import History
 

@@ -76,7 +76,7 @@ def test_without_an_app_it_says_what_to_write(play: Callable[..., pytest.RunResu
 
 def test_a_failing_verdict_is_an_error(play: Callable[..., pytest.RunResult]) -> None:
     done = play(
-        "from tq.sim.checkers.records import Grant\n"
+        "from tq.sim.checkers.history_records import Grant\n"
         "def test_it(tq_memory_broker):\n"
         "    grants = tq_memory_broker._history.records.grants\n"
         "    grants.append(Grant('w', None, 1, None, '00' * 16, 1, 1, 0, True))\n"
@@ -95,7 +95,7 @@ def test_it_loads_nothing_that_is_not_used(module: str) -> None:
     loaded = json.loads(done.stdout)
     assert {name for name in loaded if name.split(".")[0] == "tq"} <= {
         "tq",
-        "tq.moved",
+        "tq._compat",
         "tq.testing",
         "tq.testing.plugin",
     }

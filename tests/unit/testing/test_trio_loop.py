@@ -13,7 +13,7 @@ from tests.unit.testing.handlers import Book, handlers
 from tq import Context, Retry
 from tq.errors import InternalError
 from tq.testing import cluster, memory_broker
-from tq.testing.baton import ms_behind
+from tq.testing.loop_handoff import ms_behind
 from tq.worker.handlers import Handlers
 
 

@@ -11,8 +11,8 @@ from tests.unit.testing.handlers import Book, handlers
 from tq import Context, Middleware, Retry, Stopped
 from tq.errors import ConfigError, ResourceFailed
 from tq.testing import cluster, memory_broker
-from tq.worker.asked import resource
 from tq.worker.handlers import Handlers
+from tq.worker.resource_marker import resource
 
 
 def test_a_killed_worker_loses_its_lease_and_another_gets_the_task() -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import Signer
+from tests.support.certificates import Signer
 from tq.errors import ConfigError
+from tq.web.api.grpc_server import _credentials
 from tq.web.certificates import tls
-from tq.web.grpc_server import _credentials
 
 
 def shown(server: ssl.SSLContext, signer: Signer) -> str:

@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from tq.protocol.outcomes import Said
-from tq.worker.attempts.job import Job, Why
+from tq.worker.attempts.attempt import Job, Why
 from tq.worker.context import Context
 from tq.worker.handlers import Handler, Handlers
 

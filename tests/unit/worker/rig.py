@@ -6,11 +6,11 @@ from typing import Any, TypeVar
 
 from tq import limits
 from tq.errors import TqError, to_wire
+from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
-from tq.spec import Spec, encode
-from tq.worker.attempts.job import Job
+from tq.worker.attempts.attempt import Job
 from tq.worker.context import Context
 from tq.worker.core import Settings, WorkerCore
 from tq.worker.handlers import Handlers

@@ -12,7 +12,7 @@ from tests.unit.worker.jobs import a_context
 from tq import limits
 from tq.errors import InvalidRequest, NotInHandler
 from tq.worker.context import Context, current
-from tq.worker.executors.frame import call
+from tq.worker.executors.invoke import call
 from tq.worker.handlers import Handler
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.unit.worker.rig import LEASE_MS, Rig, grant, id_of, only, some_handlers
-from tq import cbor, limits
+from tq import limits
 from tq.errors import (
     Backpressure,
     BrokerUnavailable,
@@ -22,13 +22,14 @@ from tq.errors import (
     TqError,
     Unauthenticated,
 )
+from tq.model import cbor
+from tq.model.enums import CANCELLED, COMPLETE, FAIL, RELEASE, UNSTARTED, Feature
 from tq.protocol import messages as m
 from tq.protocol.outcomes import failed
 from tq.protocol.peer import DEAD_QUIETS, QUIET_MS
-from tq.words import CANCELLED, COMPLETE, FAIL, RELEASE, UNSTARTED, Feature
-from tq.worker.attempts.job import Why
-from tq.worker.attempts.jobs import STOP_GRACE_MS
+from tq.worker.attempts.attempt import Why
 from tq.worker.attempts.outcomes import SAID_STOPPED, crashed
+from tq.worker.attempts.tracker import STOP_GRACE_MS
 from tq.worker.core import (
     CLOSE_MS,
     QUIET_OTHERS_MS,
@@ -36,7 +37,7 @@ from tq.worker.core import (
     REFUSED_MS,
     State,
 )
-from tq.worker.session.outbox import IN_FLIGHT_MAX
+from tq.worker.session.retransmit import IN_FLIGHT_MAX
 
 DONE = (COMPLETE, ["", b"done"])
 

@@ -11,9 +11,9 @@ import pytest
 
 from tq import limits
 from tq.errors import ConfigError
-from tq.worker.asked import resource
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers, load
+from tq.worker.resource_marker import resource
 
 
 def plain(payload: bytes, ctx: Context) -> bytes:

@@ -10,15 +10,15 @@ import trio
 
 from tests.unit.worker.jobs import a_context
 from tq.errors import ConfigError
+from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.protocol.outcomes import Said
 from tq.verdicts import Fatal, Snooze, Stopped
-from tq.words import COMPLETE, FAIL, SNOOZE
-from tq.worker.asked import resource
 from tq.worker.attempts.outcomes import SAID_STOPPED
 from tq.worker.context import Context
-from tq.worker.executors.frame import acall, call
+from tq.worker.executors.invoke import acall, call
 from tq.worker.handlers import Handler, Handlers
 from tq.worker.middleware import Middleware, Outcome, check, dressed, wrapped
+from tq.worker.resource_marker import resource
 
 Raises = dict[str, Exception]
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tq.worker.process_state.surroundings import Shared
+from tq.worker.process_state.restore import Shared
 
 
 def test_a_closed_stream_is_there_again_for_others(monkeypatch: pytest.MonkeyPatch) -> None:

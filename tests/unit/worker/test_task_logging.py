@@ -22,7 +22,7 @@ import threading, traceback
 import structlog
 from tests.unit.worker.jobs import a_context
 from tq.worker import log as worker_log
-from tq.worker.attempts import logged
+from tq.worker.attempts import log_capture as logged
 from tq.worker.context import CURRENT
 
 class Mask(logging.Filter):
@@ -330,7 +330,7 @@ except TimeoutError: print('interrupted')
 
 def test_a_log_call_does_not_swallow_the_soft_time_limit_of_celery(run: Run) -> None:
     task = f"""
-from tq.contrib.under_celery.time_limits import SoftTimeLimitExceeded, TimeLimits
+from tq.contrib.celery_transport.time_limits import SoftTimeLimitExceeded, TimeLimits
 class Slow:
     def __str__(self): {SIGNAL}
 try:
@@ -342,7 +342,7 @@ except SoftTimeLimitExceeded: log.info('cleaning up')
 
 def test_a_child_forked_while_another_thread_writes_can_log(run: Run) -> None:
     task = """
-from tq import logs
+from tq.observability import log_setup as logs
 parent, writing, done = os.getpid(), threading.Event(), threading.Event()
 class Stalled:
     def write(self, data):
@@ -364,7 +364,7 @@ os.wait()
 
 def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
     task = """
-from tq import logs
+from tq.observability import log_setup as logs
 class Pipe:
     def write(self, data): return os.sched_yield() or os.write(2, data[:16])
 logs.configure('info', 'json', raw=Pipe())

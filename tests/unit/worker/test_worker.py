@@ -14,19 +14,19 @@ import trio
 
 from tests.unit.client.fake_broker import CLOSE, FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
-from tq.client.blocking import Client
 from tq.client.specs import Retry
-from tq.dial.access import Access
+from tq.client.sync_client import Client
 from tq.errors import InvalidRequest, ResourceFailed, SessionLost, Unsupported, to_wire
+from tq.net.options import Access
 from tq.protocol import messages as m
 from tq.worker import worker
-from tq.worker.attempts import jobs
+from tq.worker.attempts import tracker
 from tq.worker.context import Context
 from tq.worker.core import Settings
 from tq.worker.executors.recycling import NEVER, Recycling
 from tq.worker.handlers import Handlers, Loaded
-from tq.worker.life import slots
-from tq.worker.life.signals import LastResort
+from tq.worker.lifecycle import stuck_slots
+from tq.worker.lifecycle.signals import LastResort
 
 
 class Broker:
@@ -345,8 +345,8 @@ def test_a_worker_above_its_memory_begins_anew(inside: Broker, monkeypatch: pyte
 def test_a_worker_whose_slots_are_all_held_for_ever_begins_anew(
     inside: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slots, "HOPELESS_MS", 0)
-    monkeypatch.setattr(jobs, "STOP_GRACE_MS", 0)
+    monkeypatch.setattr(stuck_slots, "HOPELESS_MS", 0)
+    monkeypatch.setattr(tracker, "STOP_GRACE_MS", 0)
     is_over = threading.Event()
     handlers = Handlers()
     handlers.register("hangs", lambda payload, ctx: is_over.wait(60) and None)

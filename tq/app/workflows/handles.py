@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args, overload
 
-from tq.app.asking import Request, Requests, arun, run
+from tq.app.effects import Request, Requests, arun, run
 from tq.app.handle import Decode, TaskHandle, outcome_error, remote_error
-from tq.client.group_verbs import GroupInfo
 from tq.client.models import Page, Submitted, TaskInfo
+from tq.client.operations.groups import GroupInfo
 from tq.errors import (
     InvalidRequest,
     InvalidState,
@@ -18,7 +18,7 @@ from tq.errors import (
     TqError,
     WaitTimeout,
 )
-from tq.words import NO_FAILURE, PURGED, Reason
+from tq.model.enums import NO_FAILURE, PURGED, Reason
 from tq.worker.context import waiting
 
 if TYPE_CHECKING:

@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from tq.app.values.codecs import Hints
-from tq.app.values.listing import Again, AsyncAgain, stream_of
-from tq.app.workflows.gathering import Found, Gathering, found_in
+from tq.app.serialization.codecs import Hints
+from tq.app.serialization.list_types import Again, AsyncAgain, stream_of
 from tq.app.workflows.nodes import LEFT_OUT, LISTS
+from tq.app.workflows.result_conversion import Found, Gathering, found_in
 from tq.errors import InvalidRequest
-from tq.words import GROUP, PURGED
+from tq.model.enums import GROUP, PURGED
 from tq.worker.attempts.inputs import Inputs, Lists, Rows, afill, apages, fill, pages
 from tq.worker.context import Context
 

@@ -4,8 +4,8 @@
 modify their inputs. The whole workflow is sent to the broker, which starts each task and passes it the results that it
 needs, so the submitting program can exit.
 
-Type checkers verify that each task accepts the previous result. ``tq.app.values.fitting`` repeats that check when the
-workflow is built.
+Type checkers verify that each task accepts the previous result. ``tq.app.serialization.compatibility`` repeats that
+check when the workflow is built.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from typing import (
 
 import attrs
 
-from tq.app.asking import arun, run
+from tq.app.effects import arun, run
 from tq.app.options import Options
-from tq.app.values.fitting import misfit
-from tq.app.values.listing import results_of
-from tq.app.values.unions import is_union, members
+from tq.app.serialization.compatibility import misfit
+from tq.app.serialization.list_types import results_of
+from tq.app.serialization.unions import is_union, members
 from tq.app.workflows.handles import Failed, GroupHandle, WorkflowHandle, check_failed
 from tq.app.workflows.nodes import KEPT, LEFT_OUT, Gathered, Node, Nodes, Role
-from tq.app.workflows.submitting import IsIn, submitting
+from tq.app.workflows.submit import IsIn, submitting
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted
 from tq.errors import InvalidRequest, RemoteError
@@ -211,7 +211,7 @@ class Workflow(Generic[R_co]):
             WaitTimeout: The workflow did not finish within ``timeout``. It is not cancelled.
             InvalidState: The method was called inside a ``@step`` function.
         """
-        from tq.app.steps.awaiting import aresult
+        from tq.app.durable.await_tasks import aresult
 
         result: R_co = await aresult(self, timeout)
         return result
@@ -221,7 +221,7 @@ class Workflow(Generic[R_co]):
 
         This is the form of ``aresult`` for ``def`` functions, with the same result and exceptions.
         """
-        from tq.app.steps.awaiting import result
+        from tq.app.durable.await_tasks import result
 
         found: R_co = result(self, timeout)
         return found
@@ -244,27 +244,27 @@ class Workflow(Generic[R_co]):
             Backpressure: The broker is overloaded.
             BrokerUnavailable: No broker responded in time.
         """
-        from tq.app.steps.submits import submit
+        from tq.app.durable.submits import submit
 
         handle: WorkflowHandle[R_co] = submit(self)
         return handle
 
     async def asubmit(self) -> WorkflowHandle[R_co]:
         """Submit the workflow from a trio or asyncio coroutine. See ``submit``."""
-        from tq.app.steps.submits import asubmit
+        from tq.app.durable.submits import asubmit
 
         handle: WorkflowHandle[R_co] = await asubmit(self)
         return handle
 
     def submit_by(self, task: Running) -> WorkflowHandle[R_co]:
         """Submit the workflow into a running task's group. This implements ``current().group.submit``."""
-        from tq.app.steps.submits import submit
+        from tq.app.durable.submits import submit
 
         handle: WorkflowHandle[R_co] = submit(self, task)
         return handle
 
     async def asubmit_by(self, task: Running) -> WorkflowHandle[R_co]:
-        from tq.app.steps.submits import asubmit
+        from tq.app.durable.submits import asubmit
 
         handle: WorkflowHandle[R_co] = await asubmit(self, task)
         return handle

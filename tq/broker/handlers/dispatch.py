@@ -2,11 +2,11 @@
 
 - A read is answered here and now, from the open transaction at the applied index (``reads.py``).
 - A write is made a command and given to the proposer, and the log answers (``writes.py``, ``workers.py``).
-- The rest belongs to the memory of this node, or of the leader (``workers.py``, ``operators.py``,
-  ``subscriptions.py``).
+- The rest belongs to the memory of this node, or of the leader (``workers.py``, ``admin.py``,
+  ``broker/replica/subscriptions.py``).
 
-Which of them only the leader answers is said here; ``routing.py`` says what that means. Who may ask stands in
-``rights.py``, and is judged before a handler is called.
+Which of them only the leader answers is said here; ``broker/core/routing.py`` says what that means. Who may ask stands
+in ``rights.py``, and is judged before a handler is called.
 Requests are judged only as far as the machine cannot: sizes before they enter the log, who may answer, whether
 there is room.
 
@@ -18,34 +18,34 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tq.broker.access import leaked
-from tq.broker.access.auditing import Auditing
-from tq.broker.access.authentication import Authentication
-from tq.broker.access.authorization import Authorization
-from tq.broker.access.principal import ANYBODY
-from tq.broker.access.rights import RIGHTS
-from tq.broker.asker import Asker
-from tq.broker.context import NodeContext
-from tq.broker.forwarding.held_requests import HeldRequests
-from tq.broker.forwarding.other_nodes import OtherNodes
-from tq.broker.forwarding.routing import Route, route
+from tq.broker.authn.authentication import Authentication
+from tq.broker.authz import secret_scan
+from tq.broker.authz.auditing import Auditing
+from tq.broker.authz.authorization import Authorization
+from tq.broker.authz.policy import RIGHTS
+from tq.broker.cluster.held_requests import HeldRequests
+from tq.broker.cluster.remote_nodes import OtherNodes
+from tq.broker.core.context import NodeContext
+from tq.broker.core.principal import ANYBODY
+from tq.broker.core.requester import Asker
+from tq.broker.core.routing import Route, route
+from tq.broker.handlers.admin import OperatorRequests
+from tq.broker.handlers.api_keys import KeyRequests
+from tq.broker.handlers.bulk_jobs import JobRequests
 from tq.broker.handlers.failures import FailureRequests
 from tq.broker.handlers.history import HistoryRequests
-from tq.broker.handlers.jobs import JobRequests
 from tq.broker.handlers.key_values import KeyValueRequests
-from tq.broker.handlers.keys import KeyRequests
-from tq.broker.handlers.operators import OperatorRequests
 from tq.broker.handlers.promises import PromiseRequests
 from tq.broker.handlers.reads import Reads
 from tq.broker.handlers.schedules import CronRequests
 from tq.broker.handlers.workers import WorkerRequests
 from tq.broker.handlers.writes import Writes
 from tq.broker.leader.leadership import Leadership
-from tq.broker.node.replica import Replica
-from tq.broker.statistics.statistics import Statistics
-from tq.broker.statistics.status import Status
-from tq.broker.streams.pubsub import PubSub
-from tq.broker.streams.subscriptions import Subscriptions
+from tq.broker.replica.pubsub import PubSub
+from tq.broker.replica.replica import Replica
+from tq.broker.replica.subscriptions import Subscriptions
+from tq.broker.stats.counters import Statistics
+from tq.broker.stats.node_status import Status
 from tq.errors import BrokerUnavailable, PermissionDenied, TqError, Unsupported
 from tq.protocol import messages as m
 
@@ -158,7 +158,7 @@ class Dispatch:
                 raise BrokerUnavailable("this broker is stopping; nothing was done", retry_after=0.2)
             if self._routing.is_removed and not isinstance(message, m.Hello):
                 raise self._routing.refusal()  # older workers follow a hint only after a successful HELLO
-            leaked.check(message)
+            secret_scan.check(message)
             if asker.principal is not ANYBODY:
                 self._authorization.judge(asker, message)
                 if isinstance(message, m.SubmitTask) and not asker.principal.queues.are_all:

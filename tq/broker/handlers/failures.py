@@ -1,4 +1,4 @@
-"""FAILURES: what failed alike (``tq/machine/views/failures.py``). Whoever asks again soon gets the same answer."""
+"""FAILURES: what failed alike (``tq/statemachine/views/failures.py``). Whoever asks again soon gets the same answer."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any, Final
 
 import attrs
 
-from tq.broker.asker import Asker
-from tq.broker.node.replica import Replica
-from tq.machine.views.failures import STEP_MS, Failures, Search
+from tq.broker.core.requester import Asker
+from tq.broker.replica.replica import Replica
 from tq.protocol import messages as m
-from tq.world import Clock
+from tq.statemachine.views.failures import STEP_MS, Failures, Search
+from tq.system import Clock
 
 KEEP_MS: Final = 5_000
 STEPS: Final = 12

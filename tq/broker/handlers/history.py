@@ -1,4 +1,4 @@
-"""HISTORY: what happened lately, as all nodes together know it (``recent.py``)."""
+"""HISTORY: what happened lately, as all nodes together know it (``broker/stats/timeseries.py``)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any, Final
 import attrs
 
 from tq.auth.permissions import Queues
-from tq.broker.asker import Asker
-from tq.broker.forwarding.other_nodes import OtherNodes
-from tq.broker.handlers.replies import attempt
-from tq.broker.node.replica import Replica
-from tq.broker.statistics import run_times
-from tq.broker.statistics.recent import ALL, DAY, HOUR, Known, joined
-from tq.broker.statistics.statistics import Statistics
+from tq.broker.cluster.remote_nodes import OtherNodes
+from tq.broker.core.deferred_replies import attempt
+from tq.broker.core.requester import Asker
+from tq.broker.replica.replica import Replica
+from tq.broker.stats import run_times
+from tq.broker.stats.counters import Statistics
+from tq.broker.stats.timeseries import ALL, DAY, HOUR, Known, joined
 from tq.protocol import messages as m
 
 _NOTHING: Final[Known] = {}

@@ -1,5 +1,5 @@
-"""Notes: values under keys, each for a time (``tq/machine/key_values.py``). They are written by the log, and read and
-waited for on every node."""
+"""Notes: values under keys, each for a time (``tq/statemachine/key_values.py``). They are written by the log, and read
+and waited for on every node."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.broker.asker import Asker
-from tq.broker.handlers.bounds import ITEM_BYTES, bounded, bounded_bytes
-from tq.broker.handlers.replies import replying
-from tq.broker.leader.services.service import Propose
-from tq.broker.node.deadlines import Deadline, Deadlines
-from tq.broker.node.replica import Replica
+from tq.broker.core.deadlines import Deadline, Deadlines
+from tq.broker.core.deferred_replies import replying
+from tq.broker.core.periodic import Propose
+from tq.broker.core.request_limits import ITEM_BYTES, bounded, bounded_bytes
+from tq.broker.core.requester import Asker
+from tq.broker.replica.replica import Replica
 from tq.errors import Backpressure
-from tq.machine import commands, key_values
 from tq.protocol import messages as m
+from tq.statemachine import commands, key_values
 
 KEYS_MAX: Final = 4 * limits.WAITS_MAX
 """That all who wait have named."""

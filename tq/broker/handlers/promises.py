@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from tq import limits
-from tq.broker.access import leaked, shared_names
-from tq.broker.access.hidden_queues import check_task, hidden_specs
-from tq.broker.asker import Asker
-from tq.broker.handlers.answer_types import check_answer
-from tq.broker.handlers.bounds import ITEM_BYTES, bounded_values
-from tq.broker.handlers.replies import replying
+from tq.broker.authz import scoped_ids, secret_scan
+from tq.broker.authz.queue_filter import check_task, hidden_specs
+from tq.broker.core.deferred_replies import replying
+from tq.broker.core.request_limits import ITEM_BYTES, bounded_values
+from tq.broker.core.requester import Asker
+from tq.broker.handlers.promise_validation import check_answer
 from tq.broker.leader.leadership import Leadership
-from tq.broker.node.replica import Replica
+from tq.broker.replica.replica import Replica
 from tq.errors import TqError
-from tq.leaks import masked
-from tq.machine.commands import Settle
+from tq.model.enums import FAIL, Outcome
+from tq.model.task_spec import Spec, parse
 from tq.protocol import messages as m
-from tq.spec import Spec, parse
-from tq.words import FAIL, Outcome
+from tq.statemachine.commands import Settle
+from tq.util.redact import masked
 
 
 class PromiseRequests:
@@ -38,7 +38,7 @@ class PromiseRequests:
 
         def decided(answer: object, index: int = 0) -> None:
             if described is not None and isinstance(answer, TqError):
-                answer = shared_names.settle_error(self._replica.txn, asker, described, answer)
+                answer = scoped_ids.settle_error(self._replica.txn, asker, described, answer)
             reply(answer, index)
 
         self._leadership.propose(Settle(promise, [outcome, body], by), 1, size, decided)
@@ -50,10 +50,10 @@ class PromiseRequests:
             check_task(txn, asker, promise)
             return None
         bounded_values("promise", [promise], len(promise))
-        refused = leaked.check_specs([promise]) or hidden_specs(txn, asker, [promise])
+        refused = secret_scan.check_specs([promise]) or hidden_specs(txn, asker, [promise])
         if refused:
             raise refused[0]
         described = parse(promise)
-        if shared_names.is_taken(txn, asker, described.id):
-            raise shared_names.taken()
+        if scoped_ids.is_taken(txn, asker, described.id):
+            raise scoped_ids.taken()
         return described

@@ -12,24 +12,25 @@ from typing import Any, Final
 
 import attrs
 
-from tq import cbor, limits
-from tq.broker.access.hidden_queues import check_task, held_elsewhere, hidden_tasks, is_seen_task, without_strangers
-from tq.broker.asker import Asker
-from tq.broker.forwarding.confirming import Confirm
-from tq.broker.forwarding.routing import Routing
-from tq.broker.handlers.bounds import bounded
+from tq import limits
+from tq.broker.authz.queue_filter import check_task, held_elsewhere, hidden_tasks, is_seen_task, without_strangers
+from tq.broker.core.request_limits import bounded
+from tq.broker.core.requester import Asker
+from tq.broker.core.routing import Routing
 from tq.broker.handlers.schedules import CronNames, show_cron
 from tq.broker.leader.leases import Leases
-from tq.broker.node.replica import Replica
-from tq.broker.statistics.summary import Summary
+from tq.broker.replica.leader_check import Confirm
+from tq.broker.replica.replica import Replica
+from tq.broker.stats.queue_summary import Summary
 from tq.errors import PayloadTooLarge
-from tq.machine.schedules import crons
-from tq.machine.views import queries
-from tq.machine.views.listing import list_seen
-from tq.machine.views.show import shown_bytes
+from tq.model import cbor
+from tq.model.enums import END_NAMES
+from tq.model.task_spec import parse
 from tq.protocol import messages as m
-from tq.spec import parse
-from tq.words import END_NAMES
+from tq.statemachine.schedules import crons
+from tq.statemachine.views import queries
+from tq.statemachine.views.listing import list_seen
+from tq.statemachine.views.task_view import shown_bytes
 
 CRONS_PIECE: Final = 50
 CRONS_LOOKED: Final = 1_000

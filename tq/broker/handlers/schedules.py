@@ -11,23 +11,24 @@ from typing import Any, Final
 
 import attrs
 
-from tq import cron, limits
-from tq.broker.access import leaked
-from tq.broker.access.auditing import Auditing
-from tq.broker.access.hidden_queues import check_queues, operation_of, put_back
-from tq.broker.asker import Asker
-from tq.broker.handlers.bounds import bounded_bytes
-from tq.broker.handlers.replies import Decided, replying
-from tq.broker.leader.services.service import Propose
-from tq.broker.node.replica import Replica
+from tq import limits
+from tq.broker.authz import secret_scan
+from tq.broker.authz.auditing import Auditing
+from tq.broker.authz.queue_filter import check_queues, operation_of, put_back
+from tq.broker.core.deferred_replies import Decided, replying
+from tq.broker.core.periodic import Propose
+from tq.broker.core.request_limits import bounded_bytes
+from tq.broker.core.requester import Asker
+from tq.broker.replica.replica import Replica
 from tq.errors import Conflict, InvalidRequest, TqError, Unsupported, to_wire
-from tq.machine import commands
-from tq.machine.apply import Machine
-from tq.machine.schedules import crons
-from tq.machine.schedules.crons import Cron
-from tq.machine.schedules.plan import Plan
+from tq.model import cron
+from tq.model.task_spec import parse
 from tq.protocol import messages as m
-from tq.spec import parse
+from tq.statemachine import commands
+from tq.statemachine.apply import Machine
+from tq.statemachine.schedules import crons
+from tq.statemachine.schedules.crons import Cron
+from tq.statemachine.schedules.schedule_spec import Plan
 from tq.store.txn import ReadTxn
 
 COMMAND_BYTES: Final = 1_024
@@ -78,7 +79,7 @@ class CronRequests:
         size = 0
         for place, (name, fields) in enumerate(message.crons):
             try:
-                leaked.check_text([name, fields])
+                secret_scan.check_text([name, fields])
                 size += len(_plan(fields, asker).task) + COMMAND_BYTES
             except TqError as error:
                 refused[place] = error
@@ -171,7 +172,7 @@ def _plan(fields: Mapping[str, Any], asker: Asker) -> Plan:
     """Judged as a whole. Raises what is wrong with it."""
     plan = Plan.of_map(fields)
     _times(plan)
-    for error in leaked.check_specs([plan.task]).values():
+    for error in secret_scan.check_specs([plan.task]).values():
         raise error
     check_queues(asker, [parse(plan.task).queue])
     return plan

@@ -11,24 +11,24 @@ from typing import Any
 import attrs
 
 from tq import limits
-from tq.broker.access import leaked
-from tq.broker.access.auditing import Auditing
-from tq.broker.access.hidden_queues import held_elsewhere, hidden_specs, put_back, without_unseen
-from tq.broker.asker import Asker
-from tq.broker.handlers.bounds import ITEM_BYTES, bounded, bounded_bytes, text_bytes
-from tq.broker.handlers.replies import attempt, replying
+from tq.broker.authz import secret_scan
+from tq.broker.authz.auditing import Auditing
+from tq.broker.authz.queue_filter import held_elsewhere, hidden_specs, put_back, without_unseen
+from tq.broker.core.deferred_replies import attempt, replying
+from tq.broker.core.request_limits import ITEM_BYTES, bounded, bounded_bytes, text_bytes
+from tq.broker.core.requester import Asker
 from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.leases import SessionLife, session_lost
-from tq.broker.node.replica import Replica
+from tq.broker.replica.replica import Replica
 from tq.config import LeasesSection
 from tq.errors import BrokerUnavailable, NotFound, TqError
-from tq.leaks import masked
-from tq.machine import commands
-from tq.machine.views import last_lines
+from tq.model.enums import COMPLETE, FAIL, WAIT
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
-from tq.words import COMPLETE, FAIL, WAIT
-from tq.world import Random
+from tq.statemachine import commands
+from tq.statemachine.views import last_log_lines
+from tq.system import Random
+from tq.util.redact import masked
 
 DRAW_MAX = 1 << 32
 
@@ -52,7 +52,7 @@ class WorkerRequests:
         def reply(_answer: Any, index: int) -> m.Message:
             life = self._leadership.leases.sessions.get(message.session)
             if life is not None:
-                life.info = leaked.without(message.info)
+                life.info = secret_scan.without(message.info)
                 self._compare(life)
             times = self._times
             return m.RegisterReply(message.rid, index, times.lease_ms, times.heartbeat_ms, times.session_ms)
@@ -84,7 +84,7 @@ class WorkerRequests:
 
     def heartbeat(self, asker: Asker, message: m.Heartbeat) -> None:
         life = self._alive(message.session)
-        life.stats = leaked.without(message.stats)
+        life.stats = secret_scan.without(message.stats)
         cancel, lost = self._leadership.leases.heartbeat(message.session, message.tasks)
         asker.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.is_to_drain(message.session)))
 
@@ -174,11 +174,11 @@ class WorkerRequests:
         machine, txn = self._replica.machine, self._replica.txn
         if machine.format < commands.NotesChange.SINCE:
             return  # Log lines are no reason to raise the format, which would prevent a rollback.
-        keep_ms = min(last_lines.KEEP_MS_MAX, machine.settings.dead_keep_ms)
+        keep_ms = min(last_log_lines.KEEP_MS_MAX, machine.settings.dead_keep_ms)
         notes: list[Any] = [
             [int(commands.Note.SET), key, value, keep_ms]
             for id, fence, text in self._held(asker, items)[0]
-            for key, value in last_lines.notes_for(txn, id, fence, masked(text)).items()
+            for key, value in last_log_lines.notes_for(txn, id, fence, masked(text)).items()
         ]
         if notes:
             size = sum([len(note[1]) + len(note[2]) + ITEM_BYTES for note in notes])
@@ -208,7 +208,7 @@ class WorkerRequests:
         undos = [item[4] for item in items if item[4] is not None]
         if undos:
             for refused in (
-                *leaked.check_specs(undos).values(),
+                *secret_scan.check_specs(undos).values(),
                 *hidden_specs(self._replica.txn, asker, undos).values(),
             ):
                 raise refused

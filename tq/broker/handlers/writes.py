@@ -8,22 +8,23 @@ from typing import Any, Final
 
 import attrs
 
-from tq import limits, spec
-from tq.broker.access import hidden_queues, leaked, shared_names
-from tq.broker.access.auditing import Auditing
-from tq.broker.asker import Asker
-from tq.broker.handlers.bounds import bounded, bounded_bytes, bounded_values, text_bytes
-from tq.broker.handlers.jobs import JobRequests, status
-from tq.broker.handlers.replies import replying
+from tq import limits
+from tq.broker.authz import queue_filter, scoped_ids, secret_scan
+from tq.broker.authz.auditing import Auditing
+from tq.broker.core.deferred_replies import replying
+from tq.broker.core.histogram import Histogram
+from tq.broker.core.request_limits import bounded, bounded_bytes, bounded_values, text_bytes
+from tq.broker.core.requester import Asker
+from tq.broker.handlers.bulk_jobs import JobRequests, status
 from tq.broker.leader.leadership import Leadership
-from tq.broker.node.replica import Replica
-from tq.broker.statistics.histogram import Histogram
+from tq.broker.replica.replica import Replica
 from tq.errors import Conflict, DiskFull, InvalidRequest, NotDone, PayloadTooLarge, TqError, to_wire
-from tq.machine import commands
-from tq.machine.views import queries
+from tq.model import task_spec
+from tq.model.enums import JOB_PURGE, JOB_RETRY, SubmitOutcome
 from tq.protocol import messages as m
-from tq.words import JOB_PURGE, JOB_RETRY, SubmitOutcome
-from tq.world import Clock
+from tq.statemachine import commands
+from tq.statemachine.views import queries
+from tq.system import Clock
 
 GROUP_BYTES: Final = 64
 """Of a group in a command, less its members; roughly."""
@@ -51,10 +52,10 @@ class Writes:
         """Submit for an API key that is bound to queues."""
         txn = self._replica.txn
         groups = message.groups or []
-        hidden_queues.check_groups(txn, asker, groups)
-        hidden = hidden_queues.hidden_specs(txn, asker, message.specs, [group[0] for group in groups])
-        taken = shared_names.taken_specs(txn, asker, message.specs, self._replica.log_time.now_ms())
-        self.submit(asker, message, taken | hidden, shared_names.submit_filter(txn, asker, message.specs))
+        queue_filter.check_groups(txn, asker, groups)
+        hidden = queue_filter.hidden_specs(txn, asker, message.specs, [group[0] for group in groups])
+        taken = scoped_ids.taken_specs(txn, asker, message.specs, self._replica.log_time.now_ms())
+        self.submit(asker, message, taken | hidden, scoped_ids.submit_filter(txn, asker, message.specs))
 
     def submit(
         self,
@@ -74,7 +75,7 @@ class Writes:
         rid = message.rid
         if size > limits.PAYLOAD_BYTES_MAX:
             refused = {**_too_large(specs), **refused}
-        leaks = leaked.check_specs(specs)
+        leaks = secret_scan.check_specs(specs)
         if refused or leaks:
             self._refuse(asker, message, {**leaks, **refused}, shown)
             return
@@ -102,7 +103,7 @@ class Writes:
         specs, groups = message.specs, message.groups
         is_atomic = message.atomic or bool(groups)
         if not is_atomic and not asker.principal.queues.are_all:
-            refused = {**refused, **shared_names.orphans(self._replica.txn, asker, specs, refused)}
+            refused = {**refused, **scoped_ids.orphans(self._replica.txn, asker, specs, refused)}
         rest = [] if is_atomic else [raw for place, raw in enumerate(specs) if place not in refused]
         not_done = NotDone("nothing of this batch was done, because another item was refused")
         innocent = [int(SubmitOutcome.NOT_DONE), None, None, to_wire(not_done)]
@@ -123,10 +124,10 @@ class Writes:
 
     def run_again(self, asker: Asker, message: m.RunAgain) -> None:
         rid, rows = message.rid, message.rows
-        hidden_queues.check_task(self._replica.txn, asker, message.task)
-        hidden_queues.check_new(asker, message.id)
-        if shared_names.is_taken(self._replica.txn, asker, message.id):
-            raise shared_names.taken()
+        queue_filter.check_task(self._replica.txn, asker, message.task)
+        queue_filter.check_new(asker, message.id)
+        if scoped_ids.is_taken(self._replica.txn, asker, message.id):
+            raise scoped_ids.taken()
         self._check_disk()
         self._leadership.propose(
             commands.RunAgain(message.id, message.task, rows),
@@ -148,14 +149,14 @@ class Writes:
         )
 
     def retry(self, asker: Asker, message: m.RetryTasks) -> None:
-        operation, delay_ms = hidden_queues.operation_of(asker, message.operation), message.delay_ms
+        operation, delay_ms = queue_filter.operation_of(asker, message.operation), message.delay_ms
         if message.alone and message.ids is None:
             raise InvalidRequest.of("alone", True, "goes with ids, not with a filter")
         by_ids = commands.RetryAlone if message.alone else commands.Retry
         self._choose(asker, message, m.RetryReply, lambda ids: by_ids(operation, ids, delay_ms), JOB_RETRY, delay_ms)
 
     def purge(self, asker: Asker, message: m.PurgeTasks) -> None:
-        operation = hidden_queues.operation_of(asker, message.operation)
+        operation = queue_filter.operation_of(asker, message.operation)
         self._choose(asker, message, m.PurgeReply, lambda ids: commands.Purge(operation, ids), JOB_PURGE)
 
     def set_queue(self, asker: Asker, message: m.SetQueue) -> None:
@@ -164,7 +165,7 @@ class Writes:
         by = asker.principal.name or message.by
         self._auditing.propose(
             asker,
-            commands.QueueSet(hidden_queues.operation_of(asker, message.operation), message.queue, by, changes),
+            commands.QueueSet(queue_filter.operation_of(asker, message.operation), message.queue, by, changes),
             1,
             64 + text_bytes([message.queue, by]) + sum([_change_bytes(*change) for change in changes]),
             replying(asker, rid, lambda settings, index: m.SetQueueReply(rid, index, settings)),
@@ -181,17 +182,17 @@ class Writes:
 
     def _seen(self, asker: Asker, ids: list[bytes]) -> tuple[list[bytes], dict[int, Any]]:
         """Those of the tasks that exist for who asks, and by place what the others are answered."""
-        hidden = hidden_queues.hidden_tasks(self._replica.txn, asker, ids)
+        hidden = queue_filter.hidden_tasks(self._replica.txn, asker, ids)
         answers = {place: [None, to_wire(error)] for place, error in hidden.items()}
         return [id for place, id in enumerate(ids) if place not in hidden] if hidden else ids, answers
 
     def _shown(self, asker: Asker, items: list[Any], hidden: dict[int, Any]) -> list[Any]:
-        return hidden_queues.put_back(hidden_queues.without_names(self._replica.txn, asker, items), hidden)
+        return queue_filter.put_back(queue_filter.without_names(self._replica.txn, asker, items), hidden)
 
     def _expect(self, specs: list[bytes]) -> None:
         """Parked claims may be fed by these tasks."""
         try:
-            first = spec.parse(specs[0])
+            first = task_spec.parse(specs[0])
         except TqError:
             return  # it is refused by the log, as it would be without claims
         if not first.delay_ms and first.not_before_ms is None and not first.depends_on:
@@ -240,7 +241,7 @@ def _too_large(specs: list[bytes]) -> dict[int, TqError]:
     for place, raw in enumerate(specs):
         if len(raw) > limits.PAYLOAD_BYTES_MAX:
             try:
-                spec.parse(raw)
+                task_spec.parse(raw)
             except PayloadTooLarge as error:
                 refused[place] = error
             except TqError:

@@ -33,19 +33,19 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from tq import limits
-from tq.broker.asker import Asker
-from tq.broker.context import NodeContext
-from tq.broker.forwarding.confirming import Confirm
-from tq.broker.handlers.bounds import text_bytes
-from tq.broker.leader.holders import Holders
-from tq.broker.leader.parked import Pair, Parked, ParkedClaim
-from tq.broker.leader.services.service import Propose
-from tq.broker.node.applier import Applier
-from tq.broker.statistics.histogram import Histogram
+from tq.broker.core.context import NodeContext
+from tq.broker.core.histogram import Histogram
+from tq.broker.core.periodic import Propose
+from tq.broker.core.request_limits import text_bytes
+from tq.broker.core.requester import Asker
+from tq.broker.leader.lease_holders import Holders
+from tq.broker.leader.long_poll import Pair, Parked, ParkedClaim
+from tq.broker.replica.applier import Applier
+from tq.broker.replica.leader_check import Confirm
 from tq.errors import InvalidRequest, TqError
-from tq.machine.commands import Claim, ClaimAhead
-from tq.machine.views import queries
-from tq.words import FEATURES
+from tq.model.enums import FEATURES
+from tq.statemachine.commands import Claim, ClaimAhead
+from tq.statemachine.views import queries
 
 CLAIM_BYTES: Final = 64
 """Of one in an entry, besides the names of its queues; roughly."""

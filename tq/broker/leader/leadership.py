@@ -13,35 +13,35 @@ from collections.abc import Sequence
 import attrs
 
 from tq import limits
-from tq.broker.context import NodeContext
-from tq.broker.forwarding.confirming import Confirming
-from tq.broker.forwarding.other_nodes import OtherNodes
-from tq.broker.leader import purged_lines
-from tq.broker.leader.adding import Adding
+from tq.broker.cluster.remote_nodes import OtherNodes
+from tq.broker.core.context import NodeContext
+from tq.broker.core.periodic import Propose, Service
+from tq.broker.leader import purged_log_cleanup
 from tq.broker.leader.claims import Claims
-from tq.broker.leader.copies import Copies
-from tq.broker.leader.hand_over import HandOver
-from tq.broker.leader.holders import Holders
+from tq.broker.leader.disk_watch import DiskUse, DiskWatch
+from tq.broker.leader.fast_path import SingleCaller
+from tq.broker.leader.lease_holders import Holders
 from tq.broker.leader.leases import Leases, session_lost
-from tq.broker.leader.new_names import NewNames
+from tq.broker.leader.membership import Adding
+from tq.broker.leader.name_admission import NewNames
+from tq.broker.leader.node_replacement import Replacing
 from tq.broker.leader.proposer import Proposer
-from tq.broker.leader.replacing import Replacing
-from tq.broker.leader.services import slices
+from tq.broker.leader.replication_progress import Copies
+from tq.broker.leader.services import incremental
 from tq.broker.leader.services.advance_timers import AdvanceTimers
 from tq.broker.leader.services.expire_leases import EndSessions, ExpireLeases
-from tq.broker.leader.services.forget_names import ForgetNames
-from tq.broker.leader.services.service import Propose, Service
-from tq.broker.leader.services.slices import Slices
+from tq.broker.leader.services.incremental import Slices
+from tq.broker.leader.services.interning_gc import ForgetNames
 from tq.broker.leader.services.tick_crons import TickCrons
-from tq.broker.leader.single_caller import SingleCaller
-from tq.broker.node.disk_watch import DiskUse, DiskWatch
-from tq.broker.node.replica import Replica
+from tq.broker.leader.transfer import HandOver
+from tq.broker.replica.leader_check import Confirming
+from tq.broker.replica.replica import Replica
 from tq.errors import NotLeader
-from tq.machine import commands
-from tq.machine.answers import Applied
-from tq.machine.commands import FORMAT
-from tq.machine.views import queries
-from tq.words import EventKind
+from tq.model.enums import EventKind
+from tq.statemachine import commands
+from tq.statemachine.commands import FORMAT
+from tq.statemachine.results import Applied
+from tq.statemachine.views import queries
 
 
 class Leadership:
@@ -81,16 +81,18 @@ class Leadership:
         self._crons = TickCrons(context, replica, propose)
         self.end_sessions = EndSessions(replica, leases, propose)
         self._newest_format = Slices(
-            lambda: slices.newest_format(replica.machine, replica.txn, formats.refusal), 1, propose, is_one=True
+            lambda: incremental.newest_format(replica.machine, replica.txn, formats.refusal), 1, propose, is_one=True
         )
         self.services: Sequence[Service] = (
             ExpireLeases(leases, propose),
             self.timers,
             self._crons,
-            Slices(lambda: slices.bulk_job(replica.txn), limits.JOB_SLICE_TASKS, propose),
-            Slices(lambda: slices.dependents(replica.txn), limits.DEPENDENTS_SLICE, propose),
+            Slices(lambda: incremental.bulk_job(replica.txn), limits.JOB_SLICE_TASKS, propose),
+            Slices(lambda: incremental.dependents(replica.txn), limits.DEPENDENTS_SLICE, propose),
             Slices(
-                lambda: slices.expired_key_values(replica.txn, log_time.now_ms()), limits.ADVANCE_SLICE_TASKS, propose
+                lambda: incremental.expired_key_values(replica.txn, log_time.now_ms()),
+                limits.ADVANCE_SLICE_TASKS,
+                propose,
             ),
             ForgetNames(lambda: replica.machine, clock, propose, log, self.new_names),
             self.end_sessions,
@@ -167,7 +169,7 @@ class Leadership:
             self.claims.became_ready(applied.ready)
         self.claims.feed_rest()
         purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
-        purged_lines.remove(self._replica.applier.txn, purged, self.proposer.propose)
+        purged_log_cleanup.remove(self._replica.applier.txn, purged, self.proposer.propose)
 
     def _formed(self, answer: object, index: int) -> None:
         if isinstance(answer, Exception):

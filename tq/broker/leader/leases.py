@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from tq.errors import SessionLost
-from tq.world import Clock
+from tq.system import Clock
 
 LOOK_GAP_MS_MAX = 1_000  # a longer gap between two looks is taken as this
 PROPOSE_AGAIN_MS = 2_000

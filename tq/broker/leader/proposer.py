@@ -7,8 +7,8 @@ Rules
 - Every command is answered exactly once: with its answer when this node applied the entry at the (term, index)
   it was proposed at; or with an error when that entry was lost, or leadership is. None hangs.
 - The queue is bounded in commands and bytes; above that the caller gets Backpressure and nothing is kept.
-- No entry has a format that a voter does not know (``formats.py``): commands that need it are refused, each by itself.
-  What only wants one, for its better rules, has it as soon as all know it.
+- No entry has a format that a voter does not know (``broker/cluster/format_gate.py``): commands that need it are
+  refused, each by itself. What only wants one, for its better rules, has it as soon as all know it.
 
 Rejected: several entries in flight (no gain with one disk; harder answers), one entry a command (an eighth of
 the throughput).
@@ -23,14 +23,14 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.broker.leader.formats import Formats
-from tq.broker.leader.log_time import LogTime
-from tq.broker.leader.merge import Done, merge
+from tq.broker.cluster.format_gate import Formats
+from tq.broker.leader.submit_batching import Done, merge
+from tq.broker.replica.log_time import LogTime
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, PayloadTooLarge, TqError
-from tq.machine import version
-from tq.machine.apply import encode_entry
-from tq.machine.commands import Command, SubmitGroups
 from tq.raft.node import Node
+from tq.statemachine import format_version
+from tq.statemachine.apply import encode_entry
+from tq.statemachine.commands import Command, SubmitGroups
 
 FORMAT_AT: Final = 1
 """An entry is an array of three, and its format one byte: it begins with 0x83, format."""
@@ -139,10 +139,10 @@ class Proposer:
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
     def _format_for(self, commands: list[Command]) -> int:
-        least = version.format_of(commands)
-        if least < WITH_WORKFLOWS or self._formats.open >= version.FORMATS[-1]:
+        least = format_version.format_of(commands)
+        if least < WITH_WORKFLOWS or self._formats.open >= format_version.FORMATS[-1]:
             return least  # there is nothing to be wanted, or the state has it
-        wanted = version.wanted_by(commands)
+        wanted = format_version.wanted_by(commands)
         return wanted if wanted > least and self._formats.refusal(wanted) is None else least
 
     def _let_in(self, taken: list[Item]) -> list[Item]:

@@ -16,8 +16,9 @@ from typing import Final, Protocol
 import attrs
 from crc32c import crc32c
 
-from tq import cbor, limits
+from tq import limits
 from tq.errors import DataDamaged, Unsupported
+from tq.model import cbor
 from tq.raft.snapshots import new_digest
 
 MAGIC: Final = b"tqbackup"

@@ -17,11 +17,12 @@ from __future__ import annotations
 from typing import Final
 
 from tq.errors import ConfigError, StorageFailed
-from tq.raft import identity, marks, small_files
-from tq.raft.identity import ASIDE
-from tq.raft.recovery import has_journal
-from tq.raft.segments import DIRECTORY as JOURNAL_DIRECTORY
-from tq.world import LOCK_NAME, Disk, Random
+from tq.raft.log import checksummed_file
+from tq.raft.log.recovery import has_journal
+from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
+from tq.raft.membership import bootstrap, rollback_detection
+from tq.raft.membership.bootstrap import ASIDE
+from tq.system import LOCK_NAME, Disk, Random
 
 DATA: Final = (JOURNAL_DIRECTORY, "store")
 LOST_AND_FOUND: Final = "lost+found"
@@ -34,7 +35,7 @@ def is_done(disk: Disk, node_id: str) -> bool:
     Raises:
         ConfigError: it is another node's. OSError.
     """
-    record = identity.peek(disk)
+    record = bootstrap.peek(disk)
     if record is not None and record.node_id != node_id:
         raise ConfigError(
             f'node.id = "{node_id}", but the data directory belongs to "{record.node_id}": use the configuration '
@@ -46,19 +47,19 @@ def is_done(disk: Disk, node_id: str) -> bool:
 def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> tuple[bytes, str | None]:
     """Put aside what is there. Returns the new incarnation, and the directory below the data directory that has the old
     files, if there were any. cluster_id: a broker may start, and waits to be added there. Raises OSError."""
-    record = identity.peek(disk)
+    record = bootstrap.peek(disk)
     is_begun = record is not None and record.joins and not record.is_formed
     numbers = [int(found[1]) for name in disk.list() if (found := ASIDE.fullmatch(name))]
     number = max(numbers, default=0) + (0 if is_begun and numbers else 1)
     aside = f"lost-{number}"
     to_move = _to_move(disk, is_begun=is_begun)
-    if to_move or (not is_begun and disk.exists(identity.FILE_NAME)):
+    if to_move or (not is_begun and disk.exists(bootstrap.FILE_NAME)):
         disk.make_directory(aside)
         disk.sync_directory()
         if not is_begun:
-            _copy(disk, identity.FILE_NAME, f"{aside}/{identity.FILE_NAME}")
+            _copy(disk, bootstrap.FILE_NAME, f"{aside}/{bootstrap.FILE_NAME}")
             disk.sync_directory(aside)
-    incarnation = identity.begin_joining(disk, random, node_id, cluster_id)
+    incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id)
     for name in to_move:
         place = f"{aside}/{name}"
         while disk.exists(place):
@@ -73,29 +74,29 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
 def resume(disk: Disk, random: Random) -> None:
     """Who waits to be added has no data: what a stop has left there follows the rest. Raises StorageFailed."""
     try:
-        record = identity.peek(disk)
+        record = bootstrap.peek(disk)
         if record is not None and record.waits and any(map(disk.exists, DATA)):
             begin(disk, random, record.node_id, record.cluster_id)
     except OSError as error:
-        raise StorageFailed(f"{identity.FILE_NAME}: {error.strerror or error}") from error
+        raise StorageFailed(f"{bootstrap.FILE_NAME}: {error.strerror or error}") from error
 
 
 def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:
     """The cluster has admitted it: a broker may start. Raises OSError."""
-    identity.finish_joining(disk, cluster_id=cluster_id, members=members, admitted_index=admitted_index)
+    bootstrap.finish_joining(disk, cluster_id=cluster_id, members=members, admitted_index=admitted_index)
 
 
 def _to_move(disk: Disk, *, is_begun: bool) -> list[str]:
     """is_begun: it has its new identity. The others may have heard the marks of that: without them they would take it
     for an older copy."""
-    stays = {LOCK_NAME, LOST_AND_FOUND, identity.FILE_NAME, identity.TEMPORARY_NAME}
+    stays = {LOCK_NAME, LOST_AND_FOUND, bootstrap.FILE_NAME, bootstrap.TEMPORARY_NAME}
     if is_begun:
-        stays.add(marks.FILE_NAME)
+        stays.add(rollback_detection.FILE_NAME)
     return [name for name in disk.list() if name not in stays and not ASIDE.fullmatch(name)]
 
 
 def _copy(disk: Disk, old: str, new: str) -> None:
-    data = small_files.read(disk, old)
+    data = checksummed_file.read(disk, old)
     if data is None:
         return
     copy = disk.open(new, create=True)

@@ -16,23 +16,24 @@ from contextlib import closing, contextmanager
 
 import attrs
 
-from tq import cbor, limits
-from tq.broker.copies.snapshot_installing import Filling
-from tq.broker.offline.aside import STORE_DIRECTORY, apply_log, gap_text, locked
+from tq import limits
 from tq.broker.offline.backup_file import Head
+from tq.broker.offline.read_tasks import STORE_DIRECTORY, apply_log, gap_text, locked
+from tq.broker.replica.snapshot_install import Filling
 from tq.errors import ConfigError
-from tq.machine.views import queries
-from tq.raft import identity
-from tq.raft.members import Voters
+from tq.model import cbor
+from tq.raft.log.voter_lists import Voters
+from tq.raft.membership import bootstrap
+from tq.raft.offline_reader import StoredLog
 from tq.raft.snapshots import pending_id, pending_snapshot
-from tq.raft.stored_log import StoredLog
+from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import CopyFailed
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
+from tq.system import Clock, RealDisk
 from tq.version import VERSION
-from tq.world import Clock, RealDisk
 
 
 @attrs.frozen(order=True)
@@ -115,7 +116,7 @@ def stopped(root: str, clock: Clock) -> Iterator[StoppedNode]:
             last = state
         elif not log.is_whole or log.last_index < store.checkpointed_index:
             missing = f"the log of {root} is damaged behind entry {log.last_index}: what was accepted later is missing"
-        record = identity.peek(disk)
+        record = bootstrap.peek(disk)
         yield StoppedNode(head, last, None if record is None else record.cluster_id, missing, disk, store, log)
 
 
@@ -144,5 +145,5 @@ def _members(disk: RealDisk, voters: Voters | None) -> list[list[str]]:
     """As ``Head`` has them; without addresses where the log has none."""
     if voters is not None and voters.admitted:
         return [[id, *(seat.addresses or ("", ""))] for id, seat in sorted(voters.admitted.items())]
-    record = identity.peek(disk)
+    record = bootstrap.peek(disk)
     return [[id, "", ""] for id in sorted((record and record.members) or {})]

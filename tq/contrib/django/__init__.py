@@ -17,10 +17,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tq.contrib.django.commits import OnCommit, on_commit
 from tq.contrib.django.connections import Connections
 from tq.contrib.django.outbox_relay import relay
 from tq.contrib.django.task_options import options
+from tq.contrib.django.transaction_hooks import OnCommit, on_commit
 
 if TYPE_CHECKING:
     from tq.contrib.django.backend import TqBackend

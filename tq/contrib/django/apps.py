@@ -11,7 +11,7 @@ class TqConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "tq"
 
     def ready(self) -> None:
-        from tq.contrib.django.celery_commits import patch_celery
+        from tq.contrib.django.celery_outbox import patch_celery
         from tq.contrib.django.outbox import switch_on
 
         switch_on()

@@ -13,11 +13,11 @@ from django.utils import timezone
 from tq.app.options import check_names
 from tq.client.specs import TaskSpec
 from tq.contrib.django import task_options
-from tq.contrib.django.calls import JSON, headers_of, priority_of, to_json
-from tq.contrib.django.commits import after_commit
 from tq.contrib.django.framework import backends_base, base, exceptions, signals
+from tq.contrib.django.handlers import Work
 from tq.contrib.django.results import enqueued_at, result_of
-from tq.contrib.django.work import Work
+from tq.contrib.django.task_encoding import JSON, headers_of, priority_of, to_json
+from tq.contrib.django.transaction_hooks import after_commit
 from tq.errors import InvalidRequest, NotFound, TqError
 
 OF_APP: Final = frozenset({"brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "reach"})

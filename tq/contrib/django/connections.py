@@ -8,7 +8,7 @@ from typing import Any
 from django.db import close_old_connections, reset_queries
 from django.dispatch import Signal
 
-from tq.loops import loop_here
+from tq.util.event_loop import loop_here
 from tq.worker.context import Context
 from tq.worker.middleware import Middleware, Outcome
 

@@ -16,11 +16,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.utils.connection import ConnectionProxy
 
-from tq.client.kept import ALWAYS, Kept
-from tq.contrib.django.threads import Reachable, reachable_connections, track_connections
-from tq.contrib.outbox.addresses import quoted
+from tq.client.operations.outbox import ALWAYS, Kept
+from tq.contrib.django.async_transactions import Reachable, reachable_connections, track_connections
+from tq.contrib.outbox.redact_urls import quoted
 from tq.contrib.outbox.relay import RUNNING
-from tq.contrib.outbox.writing import Rows, insert_with_cursor, rows_of
+from tq.contrib.outbox.writer import Rows, insert_with_cursor, rows_of
 
 
 def alias_here() -> str | None:

@@ -10,9 +10,9 @@ from typing import Any
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
-from tq.client.blocking import Client
+from tq.client.sync_client import Client
 from tq.contrib.django.outbox import alias_here
-from tq.contrib.outbox import addresses
+from tq.contrib.outbox import redact_urls
 from tq.contrib.outbox.database import Database
 from tq.contrib.outbox.postgresql import NoResponse, Watchdog, connect_timeout, execute, isolated_transaction
 from tq.contrib.outbox.relay import Relay
@@ -39,7 +39,7 @@ class DjangoDatabase(Database):
         self._alias = (alias_here() or DEFAULT_DB_ALIAS) if alias is None else alias
         if self._alias not in list(connections):
             raise ConfigError(
-                f"unknown database alias {addresses.quoted(self._alias)}: DATABASES has {', '.join(connections)}"
+                f"unknown database alias {redact_urls.quoted(self._alias)}: DATABASES has {', '.join(connections)}"
             )
         self._watched: Any = None  # The watchdog's thread cannot look up another thread's connection.
         self._watchdog = Watchdog(lambda: self._watched.connection)
@@ -99,7 +99,7 @@ class DjangoDatabase(Database):
 
     def redact(self, text: str) -> str:
         found = self._wrapper.settings_dict
-        return addresses.redact(text, [str(found["PASSWORD"] or ""), *addresses.secrets_of(found["OPTIONS"])])
+        return redact_urls.redact(text, [str(found["PASSWORD"] or ""), *redact_urls.secrets_of(found["OPTIONS"])])
 
     def close(self) -> None:
         self._watchdog.close()
@@ -133,7 +133,7 @@ def client_of(backend: str) -> Any:
         if app is not None:
             return app
     elif backend != "default":
-        raise ConfigError(f"unknown backend {addresses.quoted(backend)}: TASKS has {', '.join(backends) or 'none'}")
+        raise ConfigError(f"unknown backend {redact_urls.quoted(backend)}: TASKS has {', '.join(backends) or 'none'}")
     return Client(None)
 
 

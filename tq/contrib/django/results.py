@@ -13,8 +13,8 @@ from django.conf import settings
 from django.utils import timezone
 
 from tq.client.models import TaskInfo
-from tq.contrib.django.calls import as_submitted, change, read, task_at
 from tq.contrib.django.framework import base, exceptions
+from tq.contrib.django.task_encoding import as_submitted, change, read, task_at
 from tq.errors import InvalidRequest
 
 Status: Final = base.TaskResultStatus

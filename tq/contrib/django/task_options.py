@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from tq.app.options import DECLARED, KEYS, check_names, fields, gives_up
 from tq.client.specs import Retry, TaskSpec, encode
-from tq.spec import parse
+from tq.model.task_spec import parse
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -18,6 +18,6 @@ from __future__ import annotations
 
 from tq.contrib.outbox.relay import Relay
 from tq.contrib.outbox.tables import create_tables, statements
-from tq.contrib.outbox.writing import outbox
+from tq.contrib.outbox.writer import outbox
 
 __all__ = ["Relay", "create_tables", "outbox", "statements"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.client.blocking import Client
-from tq.client.kept import unpack
+from tq.client.operations.outbox import unpack
+from tq.client.sync_client import Client
 from tq.errors import NotFound, PermissionDenied
-from tq.spec import Spec, parse
+from tq.model.task_spec import Spec, parse
 
 REVOKED_TYPE: Final = "tq.revoked"
 """The type of a placeholder that occupies the ID of a task that was revoked before it reached the brokers."""

@@ -10,8 +10,8 @@ from typing import Any
 import attrs
 
 from tq.errors import ConfigError
-from tq.times import span
-from tq.world import RealClock
+from tq.system import RealClock
+from tq.util.time_format import span
 
 
 class Database(ABC):

@@ -19,10 +19,10 @@ from typing import Final
 
 import attrs
 
-from tq.client.blocking import Client
-from tq.client.same_cluster import Match, compare, restored_at_ms
+from tq.client.cluster_identity import Match, compare, restored_at_ms
+from tq.client.sync_client import Client
 from tq.contrib.outbox.rows import printable
-from tq.world import RealClock
+from tq.system import RealClock
 
 log = logging.getLogger("tq.outbox")
 

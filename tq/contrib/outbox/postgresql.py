@@ -14,10 +14,10 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from importlib import import_module
 from typing import Any, Final
 
-from tq.contrib.outbox import addresses
+from tq.contrib.outbox import redact_urls
 from tq.contrib.outbox.database import Database
 from tq.errors import ConfigError
-from tq.world import RealClock
+from tq.system import RealClock
 
 CONNECT_TIMEOUT_S: Final = 10
 STATEMENT_TIMEOUT_S: Final = 10
@@ -140,7 +140,7 @@ def _parse(driver: Any, url: str) -> dict[str, str]:
     parameters: dict[str, str] | None = None
     with suppress(driver.Error, ValueError):  # These errors quote the address, so they must not even be chained.
         parameters = parse(url)
-    if parameters is None or not url.startswith("postgresql://") or addresses.is_misparsed(parameters):
+    if parameters is None or not url.startswith("postgresql://") or redact_urls.is_misparsed(parameters):
         raise ConfigError(
             "the PostgreSQL address is invalid (it is not shown, because it may contain a password). Use "
             f"postgresql://USER:PASSWORD@HOST:PORT/NAME, with only libpq's parameters after a `?`. {_ESCAPING}"
@@ -156,7 +156,7 @@ class Postgresql(Database):
         self.errors = (self._driver.Error, NoResponse)
         # With the encoding of an SQL_ASCII database, psycopg would return text as bytes.
         self._parameters = {"client_encoding": "UTF8"} | _parse(self._driver, url)
-        self._is_ambiguous = addresses.is_ambiguous(url)
+        self._is_ambiguous = redact_urls.is_ambiguous(url)
         self._connection: Any = None
         self._watchdog = Watchdog(lambda: self._connection)
 
@@ -188,7 +188,7 @@ class Postgresql(Database):
     def redact(self, text: str) -> str:
         if self._is_ambiguous:
             return f"the details are hidden, because the address has an @ that may be part of a password. {_ESCAPING}"
-        return addresses.redact(text, [*addresses.secrets_of(self._parameters), os.environ.get("PGPASSWORD", "")])
+        return redact_urls.redact(text, [*redact_urls.secrets_of(self._parameters), os.environ.get("PGPASSWORD", "")])
 
     def close(self) -> None:
         self._watchdog.close()

@@ -28,16 +28,16 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final, Self
 
-from tq.client.blocking import Client, verb
-from tq.client.kept import is_whole, memory_window_ms, send
 from tq.client.models import Submitted
-from tq.client.submits import to_blame
-from tq.contrib.outbox.addresses import quoted
+from tq.client.operations.outbox import is_whole, memory_window_ms, send
+from tq.client.operations.submits import to_blame
+from tq.client.sync_client import Client, verb
 from tq.contrib.outbox.conflicts import is_obsolete
 from tq.contrib.outbox.database import Database, is_missing_table, using, waiting
 from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
-from tq.contrib.outbox.lease import LEASE_MS, TURN_MS, Lease
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
+from tq.contrib.outbox.redact_urls import quoted
+from tq.contrib.outbox.relay_lease import LEASE_MS, TURN_MS, Lease
 from tq.contrib.outbox.rows import COLUMNS, Row, printable
 from tq.contrib.outbox.tables import open_database
 from tq.errors import (
@@ -55,7 +55,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.limits import BATCH_TASKS_MAX, MIB
-from tq.world import RealClock, RealRandom
+from tq.system import RealClock, RealRandom
 
 log = logging.getLogger("tq.outbox")
 

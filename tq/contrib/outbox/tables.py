@@ -6,9 +6,9 @@ import re
 import sqlite3
 from typing import Final
 
-from tq.contrib.outbox.addresses import quoted, shown
 from tq.contrib.outbox.database import Database, using
 from tq.contrib.outbox.postgresql import Postgresql
+from tq.contrib.outbox.redact_urls import quoted, shown
 from tq.contrib.outbox.sqlite import Sqlite
 from tq.errors import ConfigError
 

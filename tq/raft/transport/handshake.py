@@ -27,7 +27,7 @@ import struct
 from typing import Final
 
 from tq.errors import ProtocolError
-from tq.world import Random
+from tq.system import Random
 
 MAGIC: Final = b"tq/p"
 VERSION: Final = 1

@@ -19,12 +19,12 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
+from tq.model.enums import NOT_TRIED
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.link import Ident, Judge, Link
-from tq.raft.transport.redial import Redial
-from tq.raft.transport.refusals import Refusals
-from tq.words import NOT_TRIED
-from tq.world import Clock, Random
+from tq.raft.transport.peer_connection import Ident, Judge, Link
+from tq.raft.transport.reconnect import Redial
+from tq.raft.transport.rejected_peers import Refusals
+from tq.system import Clock, Random
 
 GUESTS_MAX: Final = 32
 """Nodes that have dialed this one, and that it has no reason to dial, such as new ones: the oldest has to go."""

@@ -15,8 +15,8 @@ from typing import Protocol
 import trio
 
 from tq import limits
+from tq.model.enums import without_number
 from tq.raft.transport.tls_socket import TlsSocket
-from tq.words import without_number
 
 Address = tuple[str, int]
 

@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from tq import limits
-from tq.world import processor_s
+from tq.system import processor_s
 
 RECORD_BYTES: Final = 16 * limits.KIB
 """The most that a record of TLS holds."""

@@ -6,8 +6,8 @@ import hashlib
 from collections.abc import Callable
 
 from tq.broker.broker import Broker
-from tq.machine.answers import Applied
-from tq.sim.checkers.breach import Breach
+from tq.sim.checkers.violation import Breach
+from tq.statemachine.results import Applied
 from tq.store.digest import state_digest
 
 DIGEST_EVERY = 50  # entries; a digest reads the whole store

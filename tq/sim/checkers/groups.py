@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from tq.machine.tasks import task as t
-from tq.machine.workflows import group
+from tq.model.enums import ENDS, NO_FAILURE, State
 from tq.sim.checkers.tasks import Breach
+from tq.statemachine.tasks import task as t
+from tq.statemachine.workflows import group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-from tq.words import ENDS, NO_FAILURE, State
 
 MANY = 1_000_000
 

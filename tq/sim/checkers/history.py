@@ -39,15 +39,15 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from tq.limits import FENCE_ORDINALS
-from tq.sim.checkers.accounts import check_accounts
-from tq.sim.checkers.kept import check_kept
-from tq.sim.checkers.paused import check_paused
+from tq.sim.checkers.checkpoints import check_kept
+from tq.sim.checkers.counts import check_accounts
+from tq.sim.checkers.history_records import Final, Grant, History, Report, Submit
+from tq.sim.checkers.inputs import check_taken
+from tq.sim.checkers.paused_queues import check_paused
 from tq.sim.checkers.reads import check_reads
-from tq.sim.checkers.records import Final, Grant, History, Report, Submit
-from tq.sim.checkers.remembered import check_remembered
-from tq.sim.checkers.taken import check_taken
+from tq.sim.checkers.steps import check_remembered
 from tq.sim.checkers.tasks import ENDED, LIVE, Breach, Task, gather
-from tq.sim.checkers.undone import check_undone
+from tq.sim.checkers.undo import check_undone
 from tq.sim.checkers.waits import check_answers
 
 __all__ = ["Breach", "check", "fence_highest"]

@@ -14,15 +14,15 @@ from collections import Counter
 from collections.abc import Callable
 
 from tq.broker.broker import Broker
-from tq.machine.answers import Applied
-from tq.machine.limits import key_limits
-from tq.rates import parse as parse_rate
-from tq.sim.checkers.breach import Breach
-from tq.spec import Spec, parse
+from tq.model.enums import EventKind
+from tq.model.rates import parse as parse_rate
+from tq.model.task_spec import Spec, parse
+from tq.sim.checkers.violation import Breach
+from tq.statemachine.limits import key_limits
+from tq.statemachine.results import Applied
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-from tq.words import EventKind
 
 ENDED = (EventKind.COMPLETED, EventKind.CANCELLED, EventKind.DEAD)
 OVER = (

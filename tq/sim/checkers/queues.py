@@ -13,10 +13,10 @@ from collections import Counter
 from collections.abc import Callable
 
 from tq.broker.broker import Broker
-from tq.machine.answers import Applied
-from tq.sim.checkers.breach import Breach
+from tq.model.enums import EventKind
 from tq.sim.checkers.limits import OVER
-from tq.words import EventKind
+from tq.sim.checkers.violation import Breach
+from tq.statemachine.results import Applied
 
 ENTERS = (EventKind.CREATED, EventKind.READY, EventKind.SCHEDULED, EventKind.WAITING)
 LEAVES = (

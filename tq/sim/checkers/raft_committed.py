@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tq.raft.committed import Entry
-from tq.raft.journal import Journal
-from tq.sim.checkers.breach import Breach
+from tq.raft.commit_queue import Entry
+from tq.raft.log.journal import Journal
+from tq.sim.checkers.violation import Breach
 
 
 class RaftCommitted:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.sim.checkers.breach import Breach
+from tq.sim.checkers.violation import Breach
 
 
 class RaftLeaders:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tq.raft.journal import Journal
-from tq.raft.members import is_members
-from tq.sim.checkers.breach import Breach
+from tq.raft.log.journal import Journal
+from tq.raft.log.voter_lists import is_members
+from tq.sim.checkers.violation import Breach
 
 
 class RaftLogs:

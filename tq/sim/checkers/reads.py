@@ -6,7 +6,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from tq.sim.checkers.records import History, Read
+from tq.sim.checkers.history_records import History, Read
 from tq.sim.checkers.tasks import ENDED, Breach, Task
 
 

@@ -7,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from tq.errors import NotFound
-from tq.machine.apply import Machine, Settings
-from tq.machine.views import queries
-from tq.raft.committed import Entry
-from tq.sim.checkers.records import Read
+from tq.raft.commit_queue import Entry
+from tq.sim.checkers.history_records import Read
 from tq.sim.checkers.tasks import Breach
+from tq.statemachine.apply import Machine, Settings
+from tq.statemachine.views import queries
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 

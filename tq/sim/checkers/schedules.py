@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.broker import Broker
-from tq.machine.answers import Applied
-from tq.sim.checkers.breach import Breach
-from tq.spec import parse
+from tq.model.enums import AGAIN_HEADER, CRON_HEADER, CRON_TIME_HEADER, EventKind
+from tq.model.task_spec import parse
+from tq.sim.checkers.violation import Breach
+from tq.statemachine.results import Applied
 from tq.store.tables import Table
-from tq.words import AGAIN_HEADER, CRON_HEADER, CRON_TIME_HEADER, EventKind
 
 _MARK = CRON_TIME_HEADER.encode()
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import attrs
 
-from tq.sim.checkers.records import Change, Final, Grant, History, Memory, Read, Report, Submit
+from tq.sim.checkers.history_records import Change, Final, Grant, History, Memory, Read, Report, Submit
 
 LIVE = ("waiting", "scheduled", "pending", "running")
 ENDED = ("completed", "cancelled", "expired", "skipped", "dead")

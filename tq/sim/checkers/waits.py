@@ -5,13 +5,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tq.machine.scanning import scan
-from tq.machine.tasks import task as t
-from tq.machine.workflows import awaited, edges
+from tq.model.enums import ENDS
 from tq.sim.checkers.tasks import Breach, Task
+from tq.statemachine.durable import suspension_record
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
+from tq.statemachine.workflows import dependency_edges
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-from tq.words import ENDS
 
 
 def check_answers(tasks: dict[str, Task]) -> Iterator[Breach]:
@@ -27,12 +28,12 @@ def check_answers(tasks: dict[str, Task]) -> Iterator[Breach]:
 
 def asleep(txn: ReadTxn) -> list[str]:
     """Of a state whose news has all been told."""
-    if edges.has_news(txn):
+    if dependency_edges.has_news(txn):
         return []
     found = []
     for id, raw in scan(txn, Table.TASKS):
-        last = awaited.last(txn, id) if awaited.is_asleep(t.unpack(id, raw)) else None
+        last = suspension_record.last(txn, id) if suspension_record.is_asleep(t.unpack(id, raw)) else None
         for other in [] if last is None else last.ids:
-            if edges.fate(txn, other)[0] in (None, *ENDS):
+            if dependency_edges.fate(txn, other)[0] in (None, *ENDS):
                 found.append(f"asleep: task {id.hex()} waits, and {other.hex()} has ended")
     return found

@@ -1,7 +1,7 @@
 """The results and errors that a task receives from its dependencies.
 
 The first page arrives with the task. The worker fetches the rest through the same channel as checkpoints
-(``saving.py``), either before the handler starts or, if the handler reads page by page, while it is running.
+(``checkpoints.py``), either before the handler starts or, if the handler reads page by page, while it is running.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from tq.errors import RemoteError, StaleFence, TqError
-from tq.words import GROUP, end_error
+from tq.model.enums import GROUP, end_error
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -106,7 +106,7 @@ class Lists:
 def pages(context: Context) -> Iterator[Rows]:
     """The rows that came, then the others, page by page; from the beginning each time. One is let go when the next
     is asked for."""
-    from tq.worker.attempts.saving import get
+    from tq.worker.attempts.checkpoints import get
 
     inputs = context.inputs
     assert inputs is not None, "the task takes no results"
@@ -119,7 +119,7 @@ def pages(context: Context) -> Iterator[Rows]:
 
 async def apages(context: Context) -> AsyncIterator[Rows]:
     """``pages`` in a coroutine."""
-    from tq.worker.attempts.saving import aget
+    from tq.worker.attempts.checkpoints import aget
 
     inputs = context.inputs
     assert inputs is not None, "the task takes no results"

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
+from tq.model.enums import COMPLETE, FAIL, FOLLOW, SNOOZE, WAIT
 from tq.protocol import outcomes
 from tq.protocol.outcomes import CONTENT_TYPE, CUT, Said, error_of, failed, fits_content_type
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding
-from tq.words import COMPLETE, FAIL, FOLLOW, SNOOZE, WAIT
 
 # Not on the wire:
 STOPPED: Final = -1  # the handler was stopped by the worker, which knows what to say of it; with what it waited for

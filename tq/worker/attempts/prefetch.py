@@ -12,7 +12,7 @@ Rules
 - Handlers' threads take the next one themselves. Whoever pops a task from ``_waiting`` has it, and nobody else: that is
   one step of the interpreter.
 - The broker gives nothing ahead that another worker waits for, nor a task whose beginning matters (``may_be_held`` in
-  ``tq/machine/tasks/task.py``).
+  ``tq/statemachine/tasks/task.py``).
 
 Rejected: a number from the configuration, as other queues have it (right for some tasks, and harmful as soon as others
 come); the duration of the tasks that ended (one long one among many that are short says little of when the next
@@ -24,7 +24,7 @@ from __future__ import annotations
 import heapq
 from typing import Final
 
-from tq.worker.attempts.job import Job
+from tq.worker.attempts.attempt import Job
 
 SPAN_MS: Final = 20
 HELD_MS: Final = 100

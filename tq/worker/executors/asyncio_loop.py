@@ -30,10 +30,10 @@ from typing import Any, Final
 
 from tq.errors import ResourceFailed
 from tq.protocol.outcomes import Said
-from tq.worker.attempts.ended import Ended, Wake
-from tq.worker.attempts.job import Done, Follow, Job, nobody
+from tq.worker.attempts.attempt import Done, Follow, Job, nobody
+from tq.worker.attempts.completions import Ended, Wake
 from tq.worker.attempts.outcomes import SAID_STOPPED, raised
-from tq.worker.executors.frame import acall
+from tq.worker.executors.invoke import acall
 from tq.worker.log import get_log
 from tq.worker.process_state import forks
 from tq.worker.resources import Factory, make_async

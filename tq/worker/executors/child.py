@@ -28,23 +28,23 @@ from typing import Any
 from tq import limits
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.protocol.outcomes import Said, error_of, failed
+from tq.system import RealClock
 from tq.verdicts import Stopped
 from tq.worker.attempts.inputs import Got, Inputs, Rows
 from tq.worker.attempts.outcomes import SAID_STOPPED, STOPPED, raised
 from tq.worker.context import Context, Saved, working
-from tq.worker.executors import pipe, shared_lines
-from tq.worker.executors.frame import call
+from tq.worker.durable.writer import Kept as Remembered
+from tq.worker.durable.writer import Row
+from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.interrupt import interrupt, take_back
+from tq.worker.executors.invoke import call
 from tq.worker.handlers import Handler, Handlers, load
 from tq.worker.log import kept, mirror_to, set_up
 from tq.worker.middleware import dressed
 from tq.worker.process_state import forks, telemetry
-from tq.worker.process_state.leftovers import are_many
-from tq.worker.process_state.surroundings import Kept, high_number
+from tq.worker.process_state.leak_check import are_many
+from tq.worker.process_state.restore import Kept, high_number
 from tq.worker.resources import make, plan
-from tq.worker.steps.writing import Kept as Remembered
-from tq.worker.steps.writing import Row
-from tq.world import RealClock
 
 PR_SET_PDEATHSIG = 1
 LEAVE_S = 2.0  # for what is left behind, at the very end
@@ -66,19 +66,19 @@ def main(
             if log_level:
                 set_up(log_level, log_format)
                 with suppress(OSError):  # Without shared memory, only failed attempts keep their last lines.
-                    mirror_to(shared_lines.Writer(spare_path).write)
+                    mirror_to(shared_log_buffer.Writer(spare_path).write)
                 stack.enter_context(kept())
             loaded = load(target)
             names = plan(loaded.handlers, loaded.resources).child
             values = make(names, loaded.resources, stack)
         except TqError as error:
-            channel.send([pipe.READY, error_of(type(error).__name__, error.message, "")])
+            channel.send([pipe_protocol.READY, error_of(type(error).__name__, error.message, "")])
             return
         except BaseException as error:  # noqa: BLE001 - users' code, as the frame: the worker logs what came
-            channel.send([pipe.READY, raised(error)[1][0]])
+            channel.send([pipe_protocol.READY, raised(error)[1][0]])
             return
         handlers = dressed(loaded.handlers, loaded.middleware, values, child=True)
-        channel.send([pipe.READY, None])
+        channel.send([pipe_protocol.READY, None])
         Child(channel, handlers).run()
 
 
@@ -113,7 +113,7 @@ class Channel:
 
     def send(self, fields: list[Any]) -> None:
         """Raises OSError."""
-        data = pipe.pack(fields)
+        data = pipe_protocol.pack(fields)
         with self._lock:
             if not self.is_open:
                 raise BrokenPipeError("a handler has closed the pipe to the worker")
@@ -123,8 +123,8 @@ class Channel:
         """The last word of this process, which the pipe cannot take."""
         try:
             with os.fdopen(os.open(self._spare, os.O_WRONLY), "wb") as file:
-                file.seek(shared_lines.RING_BYTES)
-                file.write(pipe.pack(fields))
+                file.seek(shared_log_buffer.RING_BYTES)
+                file.write(pipe_protocol.pack(fields))
         except OSError:  # the worker is gone, or this system has no such place: then it is a crash
             return
 
@@ -133,7 +133,7 @@ class Channel:
         if not self.is_open:
             return None
         try:
-            return self._socket.recv(pipe.READ_BYTES)
+            return self._socket.recv(pipe_protocol.READ_BYTES)
         except OSError:
             return b"" if self.is_open else None
 
@@ -179,7 +179,7 @@ class Child:
                 said = (STOPPED, context.memory.waits.abandoned())
             kept.limits.raise_again()
             is_worn = kept.limits.are_lost or are_many(threads)
-            frame = [pipe.SAID, context.fence, said[0], said[1], is_worn, *context.aside.seen]
+            frame = [pipe_protocol.SAID, context.fence, said[0], said[1], is_worn, *context.aside.seen]
             try:
                 self._channel.send(frame)
             except OSError:
@@ -201,7 +201,7 @@ class Child:
     def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
         self._saves[number] = done
         try:
-            self._channel.send([pipe.SAVE, context.fence, number, data])
+            self._channel.send([pipe_protocol.SAVE, context.fence, number, data])
         except OSError as error:
             self._saves.pop(number, None)
             done(BrokerUnavailable(f"the checkpoint cannot be sent: {error}"))
@@ -210,7 +210,7 @@ class Child:
         """End this process, whose handler does not end by itself: that is the outcome. Called on another thread."""
         with self._lock:
             if context is self._context and self._is_in_handler:
-                frame = [pipe.SAID, context.fence, said[0], said[1], True]
+                frame = [pipe_protocol.SAID, context.fence, said[0], said[1], True]
                 try:
                     self._channel.send(frame)
                 except OSError:
@@ -225,7 +225,7 @@ class Child:
     def remember(self, context: Context, number: int, rows: list[Row], done: Remembered) -> None:
         self._memories[context.fence, number] = done
         try:
-            self._channel.send([pipe.REMEMBER, context.fence, number, rows])
+            self._channel.send([pipe_protocol.REMEMBER, context.fence, number, rows])
         except OSError as error:
             self._memories.pop((context.fence, number), None)
             done(BrokerUnavailable(f"the worker cannot be told of a step: {error}"))
@@ -241,7 +241,7 @@ class Child:
     def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool = False) -> None:
         self._questions[number] = got
         try:
-            self._channel.send([pipe.MORE, context.fence, number, cursor, is_memory])
+            self._channel.send([pipe_protocol.MORE, context.fence, number, cursor, is_memory])
         except OSError as error:
             self._questions.pop(number, None)
             got(BrokerUnavailable(f"the worker cannot be asked for results: {error}"))
@@ -260,7 +260,7 @@ class Child:
             take_back(self._main)
 
     def _listen(self) -> None:
-        unpacker = pipe.Unpacker()
+        unpacker = pipe_protocol.Unpacker()
         while True:
             data = self._channel.receive()
             if data is None:
@@ -269,13 +269,13 @@ class Child:
                 self._end()
                 return
             for frame in unpacker.feed(data):
-                if frame[0] == pipe.STOP:
+                if frame[0] == pipe_protocol.STOP:
                     self._stop(lost=frame[1])
-                elif frame[0] == pipe.SAVED:
+                elif frame[0] == pipe_protocol.SAVED:
                     self._saved(frame[1], frame[2])
-                elif frame[0] == pipe.MORE:
+                elif frame[0] == pipe_protocol.MORE:
                     self._got(*frame[1:])
-                elif frame[0] == pipe.REMEMBER:
+                elif frame[0] == pipe_protocol.REMEMBER:
                     self._remembered(*frame[1:])
                 else:
                     self._take(frame)
@@ -304,7 +304,7 @@ class Child:
         handler = self._handlers.get(type_)
         if handler is None:  # the module's handlers differ from process to process
             said = failed("ConfigError", f"the child process has no handler for {type_!r}", "")
-            self._channel.send([pipe.SAID, fence, *said, False])
+            self._channel.send([pipe_protocol.SAID, fence, *said, False])
             return
         context = Context(
             id, type_, queue, attempt, crashes, fence, deadline, headers, kept, self, content_type,
@@ -345,7 +345,7 @@ class Teller(threading.Thread):
             if context is None or context.word is None:
                 continue
             try:
-                self._send([pipe.TOLD, context.fence, *context.word])
+                self._send([pipe_protocol.TOLD, context.fence, *context.word])
             except OSError:
                 return  # the worker is gone
             self._over.wait(self._pause_s)

@@ -30,13 +30,13 @@ from typing import Final
 
 import trio
 
-from tq.worker.attempts.job import Done, Job
+from tq.worker.attempts.attempt import Done, Job
 from tq.worker.attempts.outcomes import SAID_STOPPED, raised
 from tq.worker.context import CURRENT
-from tq.worker.executors.frame import acall
+from tq.worker.durable.branches import enter_function
+from tq.worker.executors.invoke import acall
 from tq.worker.handlers import Handler
 from tq.worker.log import get_log
-from tq.worker.steps.branches import enter_function
 
 SLICE_S: Final = 0.005
 LOOKS: Final = 3

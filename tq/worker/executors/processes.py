@@ -34,22 +34,22 @@ from typing import Any, Final, Protocol
 import attrs
 import trio
 
-from tq import logs
 from tq.errors import ResourceFailed, StaleFence, TqError, to_wire
+from tq.model.enums import UNSTARTED
+from tq.observability import log_setup
 from tq.protocol.outcomes import Said, failed
-from tq.words import UNSTARTED
+from tq.system import Random
+from tq.worker.attempts.attempt import Done, Job, Why
 from tq.worker.attempts.inputs import Page
-from tq.worker.attempts.job import Done, Job, Why
 from tq.worker.attempts.outcomes import SAID_STOPPED, crashed
-from tq.worker.executors import pipe, shared_lines
-from tq.worker.executors.forked import Forked
+from tq.worker.durable.writer import Row, Stored
+from tq.worker.executors import pipe_protocol, shared_log_buffer
+from tq.worker.executors.forked_process import Forked
 from tq.worker.executors.recycling import Life, Recycling
 from tq.worker.log import get_log, tell_left_out
 from tq.worker.process_state import forks
-from tq.worker.process_state.surroundings import ProcessState
+from tq.worker.process_state.restore import ProcessState
 from tq.worker.process_state.usage import rss_bytes
-from tq.worker.steps.writing import Row, Stored
-from tq.world import Random
 
 LOOK_S: Final = 1.0  # between two looks whether a silent child lives: who it has started may hold its end of the pipe
 SAID_GIVEN_BACK: Final[Said] = (UNSTARTED, None)
@@ -92,13 +92,13 @@ class Spare:
     def read(self) -> list[list[Any]]:
         if self.number < 0:
             return []
-        os.lseek(self.number, shared_lines.RING_BYTES, os.SEEK_SET)
+        os.lseek(self.number, shared_log_buffer.RING_BYTES, os.SEEK_SET)
         with os.fdopen(self.number, "rb", closefd=False) as file:
-            return pipe.Unpacker().feed(file.read())
+            return pipe_protocol.Unpacker().feed(file.read())
 
     def lines(self, fence: int) -> tuple[list[str], int]:
         """See ``shared_lines.read``."""
-        return ([], 0) if self.number < 0 else shared_lines.read(self.number, fence)
+        return ([], 0) if self.number < 0 else shared_log_buffer.read(self.number, fence)
 
     def close(self) -> None:
         if self.number >= 0:
@@ -113,7 +113,7 @@ class Child:
     life: Life
     spare: Spare
     begun_s: float
-    unpacker: pipe.Unpacker = attrs.field(factory=pipe.Unpacker)
+    unpacker: pipe_protocol.Unpacker = attrs.field(factory=pipe_protocol.Unpacker)
     frames: list[list[Any]] = attrs.field(factory=list)
     is_ready: bool = False
     loading: trio.CancelScope = attrs.field(factory=trio.CancelScope)  # round the wait of a job until it is ready
@@ -209,7 +209,7 @@ class Processes:
         if child.is_deaf:
             child.kill()
             return
-        _say(child, [pipe.STOP, job.why is Why.LOST])
+        _say(child, [pipe_protocol.STOP, job.why is Why.LOST])
 
     def kill(self, job: Job) -> None:
         if job.handle is not None:
@@ -298,19 +298,19 @@ class Processes:
         """What became of the job; what it says on the way goes on. A word that comes late is of the job before."""
         while True:
             kind, fence, *aside = await self._receive(child)
-            if kind == pipe.SAID:
+            if kind == pipe_protocol.SAID:
                 if fence == job.fence:
                     child.is_worn = aside[2]
                     return _outcome(job, aside)
-            elif kind == pipe.TOLD:
+            elif kind == pipe_protocol.TOLD:
                 if fence == job.fence:
                     job.context.progress(*aside)
-            elif kind == pipe.MORE:
+            elif kind == pipe_protocol.MORE:
                 self._ask(job, child, fence, *aside)
-            elif kind == pipe.REMEMBER:
+            elif kind == pipe_protocol.REMEMBER:
                 number, rows = aside
                 self._remember(job, child, fence, number, rows)
-            elif kind == pipe.SAVE:
+            elif kind == pipe_protocol.SAVE:
                 number, data = aside
                 answer = partial(_saved, child, number)
                 if fence != job.fence:
@@ -323,7 +323,7 @@ class Processes:
     def _ask(self, job: Job, child: Child, fence: int, number: int, cursor: bytes, is_memory: bool) -> None:
         def got(page: Page | TqError) -> None:
             rest = [None, None, to_wire(page)] if isinstance(page, TqError) else [*page, None]
-            data = pipe.pack([pipe.MORE, number, *rest])
+            data = pipe_protocol.pack([pipe_protocol.MORE, number, *rest])
             if child.held_back is None:
                 child.held_back = [data]
                 self._nursery.start_soon(_send_held_back, child)
@@ -338,7 +338,7 @@ class Processes:
     def _remember(self, job: Job, child: Child, fence: int, number: int, rows: list[Row]) -> None:
         def done(answer: Stored) -> None:
             rest = [0, [], to_wire(answer)] if isinstance(answer, TqError) else [*answer, None]
-            _say(child, [pipe.REMEMBER, fence, number, *rest])
+            _say(child, [pipe_protocol.REMEMBER, fence, number, *rest])
 
         if fence != job.fence:
             return  # the function is over, and waits no more
@@ -392,7 +392,7 @@ class Processes:
     def _popen(self, descriptor: int, spare: int) -> subprocess.Popen[bytes] | Forked:
         if self._fork_server is not None:
             numbers = [number for number in (descriptor, spare) if number >= 0]
-            return self._fork_server.start([self._target, *logs.chosen()], numbers)
+            return self._fork_server.start([self._target, *log_setup.chosen()], numbers)
         return self._popen_fresh(descriptor, spare)
 
     def _popen_fresh(self, descriptor: int, spare: int) -> subprocess.Popen[bytes]:
@@ -401,7 +401,7 @@ class Processes:
         numbers = map(str, (descriptor, os.getpid(), spare))
         now = self._surroundings
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", "tq.worker.executors.child", self._target, *numbers, *logs.chosen()],
+            [sys.executable, "-P", "-m", "tq.worker.executors.child", self._target, *numbers, *log_setup.chosen()],
             stdin=subprocess.DEVNULL,
             pass_fds=[descriptor],
             cwd=now.folder if now.folder is not None and os.path.isdir(now.folder) else None,
@@ -413,7 +413,7 @@ class Processes:
         while not child.frames:
             has_ended = child.process.poll() is not None  # before reading: what it said last is here by then
             try:
-                data = child.channel.recv(pipe.READ_BYTES)
+                data = child.channel.recv(pipe_protocol.READ_BYTES)
             except BlockingIOError:
                 if has_ended:
                     raise ChildEnded from None
@@ -444,7 +444,7 @@ def _last_word(child: Child, job: Job) -> Said:
     """Of one that has ended."""
     try:
         for frame in child.spare.read():
-            if frame[:2] == [pipe.SAID, job.fence]:
+            if frame[:2] == [pipe_protocol.SAID, job.fence]:
                 return _outcome(job, frame[2:])
     except ValueError:  # it was killed while it wrote
         pass
@@ -454,16 +454,16 @@ def _last_word(child: Child, job: Job) -> Said:
 
 
 def _saved(child: Child, number: int, error: TqError | None) -> None:
-    _say(child, [pipe.SAVED, number, None if error is None else to_wire(error)])
+    _say(child, [pipe_protocol.SAVED, number, None if error is None else to_wire(error)])
 
 
 def _say(child: Child, frame: list[Any]) -> None:
     """A short frame."""
     if child.held_back is not None:
-        child.held_back.append(pipe.pack(frame))
+        child.held_back.append(pipe_protocol.pack(frame))
         return
     try:
-        child.channel.send(pipe.pack(frame))
+        child.channel.send(pipe_protocol.pack(frame))
     except BlockingIOError:
         child.kill()  # it does not read what it must, its job perhaps
     except OSError:
@@ -505,9 +505,9 @@ async def _send_held_back(child: Child) -> None:
 
 def _job_frame(job: Job) -> bytes:
     c = job.context
-    return pipe.pack(
+    return pipe_protocol.pack(
         [
-            pipe.JOB, c.id_bytes, c.type, c.queue, c.attempt, c.crashes, c.fence, c.deadline, c.headers, job.payload,
+            pipe_protocol.JOB, c.id_bytes, c.type, c.queue, c.attempt, c.crashes, c.fence, c.deadline, c.headers, job.payload,
             c.checkpoint_data, c.content_type, None if c.inputs is None else c.inputs.fields, c.order_key, c.max_attempts,
             None if c.memory is None else c.memory.granted, c.channel is None or c.channel.remembers,
         ]

@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.world import Random
+from tq.system import Random
 
 JITTER_PARTS: Final = 10
 

@@ -24,11 +24,11 @@ from typing import Final
 
 from tq.protocol.outcomes import Said, failed
 from tq.verdicts import Stopped
-from tq.worker.attempts.ended import Ended, Wake
-from tq.worker.attempts.job import Done, Follow, Job, nobody
+from tq.worker.attempts.attempt import Done, Follow, Job, nobody
+from tq.worker.attempts.completions import Ended, Wake
 from tq.worker.attempts.outcomes import SAID_STOPPED
-from tq.worker.executors.frame import call
 from tq.worker.executors.interrupt import interrupt, take_back
+from tq.worker.executors.invoke import call
 
 THREAD: Final = "thread"
 

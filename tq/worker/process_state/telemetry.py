@@ -13,8 +13,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
+from tq.system import RealClock
 from tq.worker.log import get_log
-from tq.world import RealClock
 
 FLUSH_MS: Final = 5_000
 """Limit for all SDKs together. It must stay below the time that a child process gets to exit (``processes.END_S``)."""

@@ -9,10 +9,10 @@ from typing import Any, Final
 import psutil
 
 from tq import revision
+from tq.system import Clock
 from tq.version import VERSION
 from tq.worker.core import State, WorkerCore
-from tq.worker.process_state.leftovers import Leftovers
-from tq.world import Clock
+from tq.worker.process_state.leak_check import Leftovers
 
 OURS: Final = 50  # threads: those of trio's pool, the loops, the heartbeats
 REVISION_WAIT_S: Final = 1.0

@@ -10,15 +10,15 @@ from typing import Final
 import trio
 
 from tq import limits
-from tq.dial.access import Access
-from tq.dial.dialing import EventLoop, Way, dialing, reason, wait_for
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError
+from tq.net.connect import EventLoop, Way, dialing, reason, wait_for
+from tq.net.options import Access
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address, show
 from tq.protocol.connection import ClientConnection, State
 from tq.protocol.peer import CONNECT_MS, HELLO_MS, NODES, Lost, greeted, heard, hello
 from tq.worker.process_state import forks
-from tq.worker.session.host_names import Names, numeric_places
+from tq.worker.session.dns import Names, numeric_places
 
 HELLO_S: Final = HELLO_MS / 1000
 TRIO: Final = EventLoop(trio.open_nursery, trio.move_on_after, trio.lowlevel.wait_readable, trio.lowlevel.wait_writable)

@@ -28,19 +28,19 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.dial.access import Access
-from tq.dial.dialing import dialing, reason, wait_here
 from tq.errors import NotLeader, SessionLost, TqError, from_wire
+from tq.net.connect import dialing, reason, wait_here
+from tq.net.options import Access
 from tq.protocol import messages as m
 from tq.protocol.addresses import STRANGE_MS, Address, Addresses, backoff_ms
 from tq.protocol.codec import REPLY_BIT
 from tq.protocol.connection import ClientConnection, State
 from tq.protocol.outcomes import Item
 from tq.protocol.peer import CONNECT_MS, Lost, greeted, heard, hello, rid_of
+from tq.system import Clock, Random
 from tq.worker.log import get_log
 from tq.worker.process_state import forks
-from tq.worker.session.host_names import Names
-from tq.world import Clock, Random
+from tq.worker.session.dns import Names
 
 ANSWER_S_MAX: Final = CONNECT_MS / 1000  # for a connection, and for each answer
 ANSWER_S_MIN: Final = 0.25

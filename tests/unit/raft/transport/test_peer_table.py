@@ -8,9 +8,9 @@ from tq import limits
 from tq.errors import ProtocolError
 from tq.raft.transport.frames import CHANNEL_RAFT
 from tq.raft.transport.handshake import MAGIC, NONCE_BYTES, VERSION
-from tq.raft.transport.link import Ident
+from tq.raft.transport.peer_connection import Ident
 from tq.raft.transport.peer_table import GUESTS_MAX, Connection, PeerTable
-from tq.raft.transport.redial import STUCK_MS
+from tq.raft.transport.reconnect import STUCK_MS
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 

@@ -15,7 +15,7 @@ import trustme
 from tq.errors import ProtocolError
 from tq.raft.transport.handshake import Handshake, Side
 from tq.raft.transport.stream import PeerStream, accepted, connect, told
-from tq.world import RealRandom
+from tq.system import RealRandom
 
 LARGE = bytes(range(256)) * 120_000  # more than any kernel buffers
 

@@ -11,10 +11,10 @@ import math
 from collections.abc import Callable
 
 from tq import limits
-from tq.broker.leader.services.service import Propose
+from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader
-from tq.machine.commands import Advance, Timer
-from tq.world import Random
+from tq.statemachine.commands import Advance, Timer
+from tq.system import Random
 
 COMMAND_BYTES = 16
 KINDS = [kind for kind in Timer if kind is not Timer.CRON]  # that one is for ``tick_crons.py``

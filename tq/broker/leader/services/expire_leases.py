@@ -7,12 +7,12 @@ was stopped by somebody, who may have waited less than its tasks take. Those go 
 from __future__ import annotations
 
 from tq import limits
-from tq.broker.leader.holders import releasing
+from tq.broker.core.periodic import Propose
+from tq.broker.leader.lease_holders import releasing
 from tq.broker.leader.leases import Leases
-from tq.broker.leader.services.service import Propose
-from tq.broker.node.replica import Replica
+from tq.broker.replica.replica import Replica
 from tq.errors import Backpressure, NotLeader
-from tq.machine.commands import LeasesExpire, SessionClose, SessionsEnd
+from tq.statemachine.commands import LeasesExpire, SessionClose, SessionsEnd
 
 SLICE = 500
 ITEM_BYTES = 32

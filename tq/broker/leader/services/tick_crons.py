@@ -1,8 +1,8 @@
 """Leader only: when the time of a schedule has come, propose its run, with the time after it.
 
-This is the one place that knows what an expression and a time zone mean (``tq/cron.py``); the state has numbers only,
-and acts on what is proposed if it means the schedule as it is (``tq/machine/schedules/crons.py``). So nothing has to be
-remembered here, and two nodes that both believe they lead do no harm.
+This is the one place that knows what an expression and a time zone mean (``tq/model/cron.py``); the state has numbers
+only, and acts on what is proposed if it means the schedule as it is (``tq/statemachine/schedules/crons.py``). So
+nothing has to be remembered here, and two nodes that both believe they lead do no harm.
 
 *Missed* is a run that is later than the grace of its schedule: nobody led, or the cluster was down. Of those the last
 one is made up for, or none, or all; the others are counted. However late a schedule is, and whatever its grace, no more
@@ -16,15 +16,16 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from tq import cron, limits
-from tq.broker.context import NodeContext
-from tq.broker.leader.services.service import Propose
-from tq.broker.node.replica import Replica
+from tq import limits
+from tq.broker.core.context import NodeContext
+from tq.broker.core.periodic import Propose
+from tq.broker.replica.replica import Replica
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
-from tq.machine.commands import CronMove, CronTick, Timer
-from tq.machine.schedules.crons import MOVED, REFUSED, Cron, due
-from tq.machine.views import queries
-from tq.world import Random
+from tq.model import cron
+from tq.statemachine.commands import CronMove, CronTick, Timer
+from tq.statemachine.schedules.crons import MOVED, REFUSED, Cron, due
+from tq.statemachine.views import queries
+from tq.system import Random
 
 COMMAND_BYTES: Final = 512  # beside its task
 OPERATIONS: Final = 2  # a new task, and one that is cancelled

@@ -7,9 +7,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from tq.client.blocking import Client
+from tq.client.sync_client import Client
 from tq.contrib.django.outbox_relay import DjangoDatabase, client_of
-from tq.contrib.outbox import Relay, desk
+from tq.contrib.outbox import Relay, admin
 from tq.errors import TqError
 
 
@@ -41,22 +41,22 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def _handle(self, options: dict[str, Any]) -> None:
         retry, drop = (
-            desk.row(f"--{name}", None if options[name] is None else str(options[name])) for name in ("retry", "drop")
+            admin.row(f"--{name}", None if options[name] is None else str(options[name])) for name in ("retry", "drop")
         )
         actions = {"--once": options["once"], "--status": options["status"]}
         actions |= {"--retry": retry is not None, "--drop": drop is not None}
-        desk.check_options(actions, options["log_level"], options["log_format"])
+        admin.check_options(actions, options["log_level"], options["log_format"])
         database = DjangoDatabase(options["database"])
         target = client_of(options["backend"])
         if options["brokers"] is not None:
             target = Client(options["brokers"])
         if options["status"]:
-            self.stdout.write(desk.report(database).text())
+            self.stdout.write(admin.report(database).text())
         elif retry is not None:
-            self.stdout.write(f"to be sent again: {desk.retry(database, retry)}")
+            self.stdout.write(f"to be sent again: {admin.retry(database, retry)}")
         elif drop is not None:
-            self.stdout.write(f"removed: {desk.drop(database, drop)}")
+            self.stdout.write(f"removed: {admin.drop(database, drop)}")
         elif options["once"]:
             Relay(database, target).send()
         else:
-            desk.serve(Relay(database, target), options["log_level"], options["log_format"])
+            admin.serve(Relay(database, target), options["log_level"], options["log_format"])

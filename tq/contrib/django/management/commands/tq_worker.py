@@ -15,9 +15,9 @@ from django.core.management.base import BaseCommand, CommandError
 from tq import limits
 from tq.client.base import brokers_default
 from tq.contrib.django.framework import framework
-from tq.contrib.django.work import WORKER, Work
+from tq.contrib.django.handlers import WORKER, Work
 from tq.errors import TqError
-from tq.worker.life.reload import is_installed
+from tq.worker.lifecycle.reload import is_installed
 from tq.worker.run import Options, main, new_name
 
 

@@ -1,0 +1,172 @@
+"""Each page has a program, ``calling.py`` beside ``test_calling.py``, that knows nothing but the address of its broker,
+and workers that run it."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import attrs
+import pytest
+from celery import _state
+from celery.app import builtins  # noqa: F401  # fills the set of finalizers
+
+from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Ground, Process, eventually, free_ports
+from tq import Client
+
+IS_WHOLE = "TQ_CELERY_GUIDE" in os.environ
+PLACES = ["tq", "redis"] if IS_WHOLE else ["tq"]
+URL = "GUIDE_URL"
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "short: also in `make test-slow`")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not IS_WHOLE:
+        left = [item for item in items if Path(__file__).parent in item.path.parents and not is_short(item)]
+        items[:] = [item for item in items if item not in set(left)]
+        config.hook.pytest_deselected(items=left)
+
+
+def is_short(item: pytest.Item) -> bool:
+    return item.get_closest_marker("short") is not None
+
+
+@attrs.frozen(eq=False)
+class Place:
+    """Where messages and results are.
+
+    Attributes:
+        name: ``tq`` or ``redis``.
+    """
+
+    name: str
+    url: str
+    ground: Ground
+
+    @property
+    def is_tq(self) -> bool:
+        return self.name == "tq"
+
+
+@attrs.define(eq=False)
+class Page:
+    """A program of the guide, on one place. Its names are attributes."""
+
+    program: ModuleType
+    place: Place
+    workers: list[Process] = attrs.field(factory=list)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.program, name)
+
+    def run(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
+        """``celery -A PROGRAM ...``, begun."""
+        name = f"{self.place.name}-{len(self.place.ground.processes)}-{arguments[0]}"
+        argv = [sys.executable, "-m", "celery", "-A", self.program.__name__, *arguments]
+        process = self.place.ground.process(
+            name, argv, [ROOT], {URL: self.place.url, "C_FORCE_ROOT": "1", **(environ or {})}
+        )
+        process.start()
+        return process
+
+    def worker(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
+        """One that is ready."""
+        name = f"w{len(self.workers)}@{self.place.name}"
+        process = self.run("worker", "-l", "INFO", "-n", name, *arguments, environ=environ)
+        self.workers.append(process)
+        eventually("it is ready", lambda: " ready." in process.log.read_text(), process)
+        return process
+
+    def became(self, id: str) -> str | None:
+        """The state in which tq keeps the task; on Redis there is none."""
+        if not self.place.is_tq:
+            return None
+        with self.client() as client:
+            return client.wait(id, timeout=30).state
+
+    def client(self) -> Client:
+        return Client(self.place.url.removeprefix("tq://"))
+
+    def logged(self, text: str, process: Process | None = None, *, skip: int = 0) -> None:
+        """Wait until a worker says it. skip: so much of its log is old."""
+        one = process or self.workers[0]
+        eventually(f"its log has {text!r}", lambda: text in one.log.read_text()[skip:], one)
+
+
+@pytest.fixture(scope="session")
+def ground() -> Iterator[Ground]:
+    with Ground("tq-guide-") as ground:
+        yield ground
+
+
+@pytest.fixture(scope="session")
+def urls(ground: Ground) -> Callable[[str], str]:
+    """Of a place; it is started when somebody wants it."""
+    known: dict[str, str] = {}
+
+    def url(name: str) -> str:
+        if name not in known:
+            known[name] = start_tq(ground) if name == "tq" else start_redis(ground)
+        return known[name]
+
+    return url
+
+
+def start_tq(ground: Ground) -> str:
+    broker = ground.broker(SHORT_LEASES)
+    broker.start_ready()
+    return f"tq://{broker.address}"
+
+
+def start_redis(ground: Ground) -> str:
+    (port,) = free_ports(1)
+    options = f"--port {port} --bind 127.0.0.1 --dir {ground.folder} --save '' --appendonly no"
+    server = ground.process("redis", ["redis-server", *options.replace("''", "").split(" ")])
+    server.start()
+    eventually("it is ready", lambda: "Ready to accept" in server.tail(), server)
+    return f"redis://127.0.0.1:{port}/0"
+
+
+@pytest.fixture(scope="module", params=PLACES)
+def place(request: pytest.FixtureRequest, ground: Ground, urls: Callable[[str], str]) -> Place:
+    return Place(request.param, urls(request.param), ground)
+
+
+@pytest.fixture(scope="module")
+def page(request: pytest.FixtureRequest, place: Place) -> Iterator[Page]:
+    """The program of this test's page. Its worker has the arguments ``WORKER`` of the test's module; None: there is
+    none."""
+    file = Path(request.path)
+    failed_before = request.session.testsfailed
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(URL, place.url)
+        patch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))  # which give tasks to later apps
+        page = Page(load(file.with_name(file.name.removeprefix("test_"))), place)
+        page.app.set_current()
+        arguments = getattr(request.module, "WORKER", ("-c", "2"))
+        if arguments is not None:
+            page.worker(*arguments)
+        yield page
+        for worker in page.workers:
+            if request.session.testsfailed > failed_before:
+                print(worker.tail(80))
+            worker.end()
+        page.app.close()
+
+
+def load(file: Path) -> ModuleType:
+    """Anew for each place, under the same name: so tasks have the names that the workers know."""
+    spec = importlib.util.spec_from_file_location(f"tests.integration.celery_guide.{file.stem}", file)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

@@ -1,0 +1,51 @@
+"""Signals."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from celery import signals
+
+from tests.integration.celery_guide.conftest import Page
+
+T = 30
+
+
+def test_each_signal_is_sent(page: Page) -> None:
+    worker = page.workers[0]
+    assert page.add.delay(1, 1, again=True).get(timeout=T) == 2
+    with pytest.raises(ValueError, match="no"):
+        page.fail.delay().get(timeout=T)
+    page.add.apply_async((1, 1), expires=-1)
+    for name in page.OF_TASKS:
+        page.logged(f"signal {name}\n", worker)
+    worker.stop(T)
+    for name in page.OF_WORKERS:
+        assert f"signal {name}\n" in worker.log.read_text()
+    page.workers.clear()
+
+
+@pytest.mark.short
+def test_a_queue_for_each_worker(page: Page) -> None:
+    page.worker("-c", "1")
+    assert page.add.apply_async((1, 1), queue=f"w0@{page.place.name}.dq").get(timeout=T) == 2
+
+
+def test_signals_of_who_sends(page: Page) -> None:
+    heard: list[Any] = []
+
+    def before(headers: dict[str, Any], **said: Any) -> None:
+        headers["tenant"] = "acme"
+
+    def after(sender: str, headers: dict[str, Any], **said: Any) -> None:
+        heard.append((sender, headers["id"], headers["tenant"]))
+
+    signals.before_task_publish.connect(before, sender=page.add.name)
+    signals.after_task_publish.connect(after, sender=page.add.name)
+    try:
+        sent = page.add.delay(1, 1)
+    finally:
+        signals.before_task_publish.disconnect(before, sender=page.add.name)
+        signals.after_task_publish.disconnect(after, sender=page.add.name)
+    assert heard == [(page.add.name, sent.id, "acme")]

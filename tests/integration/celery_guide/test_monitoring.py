@@ -1,0 +1,51 @@
+"""Monitoring and Management Guide."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+from tests.integration.celery_guide.conftest import Page
+
+T = 30
+WORKER = ("-c", "2", "-E")
+
+
+@pytest.mark.short
+def test_events_in_real_time(page: Page) -> None:
+    state = page.app.events.State()
+    failed: list[Any] = []
+    sent: list[Any] = []
+
+    def hear(event: dict[str, Any]) -> None:
+        state.event(event)
+        if event["type"] == "task-failed":
+            failed.append(state.tasks.get(event["uuid"]))
+            receiver.should_stop = True
+
+    with page.app.connection() as connection:
+        receiver = page.app.events.Receiver(connection, handlers={"*": hear})
+        begin = threading.Timer(0.5, lambda: sent.extend([page.add.delay(1, 1), page.fail.delay()]))
+        begin.start()
+        receiver.capture(limit=None, timeout=T, wakeup=True)
+    begin.join()
+    (task,) = failed
+    assert (task.uuid, task.name, task.state) == (sent[1].id, page.fail.name, "FAILURE")
+    assert "ValueError" in task.exception
+    assert [worker.alive for worker in state.workers.values()] == [True]
+
+
+def test_a_camera(page: Page) -> None:
+    camera = page.run("events", "-c", f"{page.program.__name__}:Camera", "--frequency=0.5")
+    for _ in range(100):
+        page.add.delay(1, 1).get(timeout=T)
+        if "tasks, 1 workers" in camera.log.read_text():
+            break
+    page.logged("tasks, 1 workers", camera)
+
+
+def test_a_dump(page: Page) -> None:
+    dump = page.run("events", "--dump")
+    page.logged("heartbeat", dump)

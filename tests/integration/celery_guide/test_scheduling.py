@@ -1,0 +1,31 @@
+"""Periodic Tasks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.celery_guide.conftest import Page
+
+
+@pytest.mark.parametrize("scheduler", ["celery.beat:PersistentScheduler", "tq"])
+def test_periodic_tasks(page: Page, tmp_path: Path, scheduler: str) -> None:
+    if scheduler == "tq" and not page.place.is_tq:
+        pytest.skip("it hands the schedule to the brokers")
+    before = page.workers[0].log.read_text()
+    beat = page.run("beat", "-l", "INFO", "--pidfile=", "-s", str(tmp_path / "schedule"), "-S", scheduler)
+    for what in ("hello", "world", "own"):
+        page.logged(f"says {what}", skip=len(before))
+    beat.stop()
+    if scheduler == "tq":
+        with page.client() as client:
+            assert {cron.expression for cron in client.crons()} >= {"@every 1000ms", "* * * * *", "30 7 * * 1"}
+            for cron in client.crons():
+                client.remove_cron(cron.name)
+
+
+def test_beat_in_a_worker(page: Page, tmp_path: Path) -> None:
+    worker = page.worker("-c", "1", "-B", "-s", str(tmp_path / "schedule"))
+    page.logged("Scheduler: Sending due task add every 1", worker)
+    worker.stop()

@@ -1,0 +1,86 @@
+"""``make demo`` on a part of the files: what it promises comes, and nothing is left of it."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from pathlib import Path
+
+import psutil
+import pytest
+
+from cluster.demo import ROOT, Demo, DemoFailed
+from cluster.demo_tasks import Counts, app, count, total
+from tests.integration.cluster.processes import Ground
+from tq import group
+from tq.testing import inline
+
+DEMO = [sys.executable, "-m", "cluster.demo", "--files", "200"]
+
+
+def test_the_demo_survives_its_kills_and_sums_up() -> None:
+    """On a terminal, where its page stays until Ctrl-C."""
+    master, terminal = os.openpty()
+    demo = subprocess.Popen(DEMO, cwd=ROOT, stdout=terminal, stderr=subprocess.STDOUT)
+    os.close(terminal)
+    with open(master, encoding="utf-8", newline="") as screen:
+        said = ""
+        try:
+            while "Ctrl-C ends it" not in said:
+                said += screen.readline().replace("\r\n", "\n")
+        except OSError:  # the end of a terminal
+            raise AssertionError(said) from None
+        address = re.search(r"still up, with all its tasks: (.*)\n", said)
+        assert address is not None, said
+        if address[1].startswith("http"):  # else the port of the page is taken
+            with urllib.request.urlopen(address[1], timeout=30) as page:
+                assert b"<h1>" in page.read()
+        demo.send_signal(signal.SIGINT)
+        assert demo.wait(30) == 0
+    leader = re.search(r"kill -9 \d+: (n\d), the broker that leads", said)
+    assert leader is not None, said
+    assert re.search(rf"(?!{leader[1]})n\d leads now", said), said
+    assert re.search(r"\d tasks completed, \d+ running, \d+ waiting", said), said
+    assert "No such file or directory" in said
+    sums = re.findall(r"  (201 files, .* words)\n", said)
+    assert len(sums) == 2, said
+    assert sums[0] == sums[1]
+
+
+def test_ctrl_c_ends_all_its_processes_and_removes_its_folder(tmp_path: Path) -> None:
+    environ = {**os.environ, "TMPDIR": str(tmp_path)}
+    demo = subprocess.Popen(DEMO, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environ)
+    try:
+        assert demo.stdout is not None
+        demo.stdout.readline()
+        children = psutil.Process(demo.pid).children(recursive=True)
+        assert len(children) >= 5
+        demo.send_signal(signal.SIGINT)
+        _, errors = demo.communicate(timeout=30)
+    finally:
+        demo.kill()
+    assert demo.returncode == 130, errors
+    _, alive = psutil.wait_procs(children, timeout=10)
+    assert not alive
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_worker_that_ends_by_itself_is_a_failure_at_once(ground: Ground) -> None:
+    begun = time.monotonic()
+    with pytest.raises(DemoFailed, match=r"worker-\d ended by itself"):
+        Demo(ground, "tests.integration.cluster.no_such_module").run([ROOT / "README.md"])
+    assert time.monotonic() - begun < 60
+
+
+def test_counts_are_summed_up(tmp_path: Path) -> None:
+    (tmp_path / "a.py").write_text("x = 1\n")
+    (tmp_path / "b.py").write_text("import os\n\nprint(os.sep)\n")
+    with inline(app):
+        work = group(count.task(str(path)) for path in sorted(tmp_path.iterdir())).then(total).submit()
+        assert work.steps[0].result() == [Counts(1, 1, 3), Counts(1, 3, 3)]
+        assert work.result() == Counts(2, 4, 6)

@@ -1,0 +1,74 @@
+"""Run the examples in docs/integrations.md, using Django's task framework or its backport, whichever is installed."""
+
+from __future__ import annotations
+
+import sys
+
+import django
+import pytest
+
+from tests.integration.cluster.pages import Reader, blocks
+from tests.integration.cluster.processes import ROOT, Ground
+
+PAGE = ROOT / "docs" / "integrations.md"
+HAS_TASKS = django.VERSION >= (6,)
+
+
+class Developer(Reader):
+    """Adds to the settings that are there."""
+
+    def save(self, name: str, text: str) -> None:
+        if not HAS_TASKS:
+            text = text.replace("from django.tasks", "from django_tasks")
+        if name == "shop/settings.py":
+            before = (self.ground.folder / name).read_text()
+            text = before + text + ("" if HAS_TASKS else 'INSTALLED_APPS += ["django_tasks"]\n')
+        super().save(name, text)
+
+
+RESULT = """
+from django.tasks import default_task_backend as backend
+from mail.tasks import greet
+result = greet.enqueue("Ada", greeting="Ciao")
+backend.app.client.wait(result.id, timeout=60)
+result.refresh()
+print(result.status, result.return_value, result.attempts, result.worker_ids)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_the_page_can_be_followed(ground: Ground) -> None:
+    """It begins where a broker runs."""
+    broker = ground.broker()
+    broker.start_ready()
+    reader = Developer(ground)
+    reader.ports["7379"] = broker.address.rpartition(":")[2]
+    reader.environ["TQ_BROKERS"] = broker.address
+    for block in blocks(PAGE):
+        reader.read(block)
+    source = RESULT if HAS_TASKS else RESULT.replace("django.tasks", "django_tasks")
+    worker = reader.background["worker"].log.read_text().partition(" worker=")[2].split()[0]
+    manage = [sys.executable, "manage.py"]
+    reader.run([*manage, "shell", "-v", "0", "-c", source], [f"SUCCESSFUL Ciao Ada 1 ['{worker}']"])
+    reader.run([*manage, "check"], ["System check identified no issues (0 silenced)."])
+    reader.close()
+
+
+def test_a_worker_says_what_it_cannot_begin_with(ground: Ground) -> None:
+    (ground.folder / "settings.py").write_text(
+        f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
+        f'TASKS = {{"default": {{"BACKEND": "{"django.tasks" if HAS_TASKS else "django_tasks"}.backends.dummy.DummyBackend"}}}}\n'
+    )
+    for number, (arguments, why) in enumerate(
+        [
+            ([], "TASKS['default'] is no backend of tq"),
+            (["--backend", "mail"], "TASKS has no backend 'mail'; it has default"),
+            (["--drain", "-1"], "'-1' is no whole number from 0"),
+            (["--concurrency", "0"], "'0' is no whole number from 1 to 1,000"),
+        ]
+    ):
+        argv = [sys.executable, "-m", "django", "tq_worker", "--settings", "settings", *arguments]
+        process = ground.process(f"worker-{number}", argv, [ground.folder, ROOT])
+        process.start()
+        assert process.wait(60) != 0
+        assert why in process.log.read_text()

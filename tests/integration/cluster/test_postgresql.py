@@ -1,0 +1,34 @@
+"""Run the fencing token example in docs/integrations.md against a real PostgreSQL server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.integration.cluster.pages import blocks
+from tests.integration.cluster.processes import ROOT
+from tests.support.postgresql import postgresql
+
+
+@pytest.fixture
+def connection() -> Iterator[Any]:
+    with postgresql() as server, psycopg.connect(server.url) as found:
+        yield found
+
+
+def test_an_older_attempt_is_refused(connection: Any) -> None:
+    page = blocks(ROOT / "docs" / "integrations.md")
+    (source,) = [text for _language, text in page if text.startswith("# fenced.py\n")]
+    names: dict[str, Any] = {}
+    exec(source, names)
+    save = names["save"]
+    connection.execute("CREATE TABLE documents (name TEXT PRIMARY KEY, text TEXT, fence BIGINT NOT NULL)")
+    highest = (1 << 63) - 1
+    assert save(connection, "a", "first", 1024, placeholder="%s")
+    assert save(connection, "a", "second", highest, placeholder="%s")
+    assert not save(connection, "a", "first, late", 1024, placeholder="%s")
+    assert not save(connection, "a", "second, again", highest, placeholder="%s")
+    assert connection.execute("SELECT text, fence FROM documents").fetchall() == [("second", highest)]

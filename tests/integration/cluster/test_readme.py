@@ -1,0 +1,66 @@
+"""Run the commands and examples in README.md against real processes. See ``pages.py``."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.cluster.pages import Reader, blocks, commands
+from tests.integration.cluster.processes import ROOT, Ground, Process, eventually
+from tq.bench.processes import TQ
+
+PAGE = ROOT / "README.md"
+
+
+def make_cluster(reader: Reader) -> None:
+    """Do what `make cluster` does, but on free ports, in the test's directory and without the web UI."""
+    description = (ROOT / "cluster" / "three.toml").read_text(encoding="utf-8").replace('"../data"', '"data"')
+    settings = '[settings]\nhttp = { listen = "" }\nlimits = { disk_free_min_bytes = 0 }\n'
+    reader.save("three.toml", description.replace("[settings]", settings))
+    command = [sys.executable, "-m", "cluster.up", "--file", "three.toml"]
+    process = Process("cluster", command, reader.ground.folder, reader.environ)
+    reader.ground.processes.append(process)
+    reader.background["cluster"] = process
+    process.start()
+    eventually("a leader is elected", lambda: b"--brokers" in process.log.read_bytes(), process, 60)
+
+
+@pytest.mark.timeout(300)
+def test_the_readme_can_be_followed(ground: Ground) -> None:
+    reader = Reader(ground)
+    try:
+        for language, text in blocks(PAGE):
+            if (language, text) == ("sh", "make cluster\n"):
+                make_cluster(reader)
+            elif language == "sh":
+                reader.read((language, re.sub(r" +#.*", "", text)))
+            else:
+                reader.read((language, text))
+    finally:
+        reader.close()  # The brokers run in their own sessions, and would outlive a killed `cluster.up`.
+
+
+def test_the_first_screen_shows_how_to_install_run_and_test() -> None:
+    first_screen = "\n".join(PAGE.read_text(encoding="utf-8").splitlines()[:40])
+    for command in ("make demo", "make test", "tq dev", "pip install ."):
+        assert command in first_screen
+
+
+def test_the_page_has_what_this_test_looks_for() -> None:
+    """So that a page without blocks does not pass."""
+    ran = [
+        command.split()[:2] for language, text in blocks(PAGE) if language == "console" for command, _ in commands(text)
+    ]
+    assert {"tq dev", "python use.py", "tq worker", "tq cluster-status", "tq submit"} <= {
+        " ".join(words) for words in ran
+    }
+
+
+def test_its_commands_exist() -> None:
+    named = set(re.findall(r"`tq ([a-z][a-z-]*)", PAGE.read_text(encoding="utf-8")))
+    shown = subprocess.run([*TQ, "--help"], capture_output=True, text=True, check=True, timeout=60).stdout
+    assert named
+    assert named <= set(re.findall(r"^\W*([a-z-]+)  ", shown, re.MULTILINE))

@@ -1,0 +1,48 @@
+"""One node of a cluster gets an older copy of its data directory back, as people do with snapshots of volumes."""
+
+from __future__ import annotations
+
+import shutil
+
+from tests.integration.cluster.processes import Ground, eventually, start_all
+from tq import Client, TaskSpec
+
+SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
+
+
+def test_it_cannot_help_to_lose_what_was_accepted(ground: Ground) -> None:
+    """Only n1 and n2 accepted the last tasks, and n2 has forgotten them."""
+    n1, n2, n3 = nodes = ground.brokers(3, SETTINGS)
+    start_all(nodes)
+    copy = ground.folder / "copy"
+    n2.stop()
+    shutil.copytree(n2.data, copy)
+    n2.start_ready()
+    with Client(n1.address) as client:
+        eventually("all hear each other", lambda: client.cluster_status()["may_lose"] == 1, n1)
+    n3.kill()
+    with Client([n1.address, n2.address]) as client:
+        ids = [task.id for task in client.submit_many([TaskSpec("work") for _ in range(50)])]
+    n1.kill()
+    n2.kill()
+    shutil.rmtree(n2.data)
+    shutil.move(copy, n2.data)
+
+    n2.start()
+    n3.start()
+    with Client(n3.address) as client:
+        eventually("n3 refuses it", lambda: "older copy" in reason(client, "n2"), n3)
+    assert not n2.ready()
+    assert not n3.ready()
+
+    n1.start_ready()
+    with Client([n1.address, n3.address]) as client:
+        assert {client.get(id, linearizable=True).state for id in ids} == {"pending"}
+        assert client.cluster_status()["may_lose"] == 0
+        assert "older copy" in reason(client, "n2")
+
+
+def reason(client: Client, node: str) -> str:
+    """Why it cannot be reached."""
+    nodes = {found["id"]: found for found in client.cluster_status()["nodes"]}
+    return str(nodes[node].get("reason"))

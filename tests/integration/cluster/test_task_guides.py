@@ -1,0 +1,14 @@
+"""Run every example in the tutorial and the task guides against real processes. See ``pages.py``."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.cluster.pages import follow
+from tests.integration.cluster.processes import ROOT, Ground
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("page", ["tutorial", "tasks", "task-reference", "scheduling", "workflows"])
+def test_the_examples_work(ground: Ground, page: str) -> None:
+    follow(ground, ROOT / "docs" / f"{page}.md")

@@ -1,0 +1,46 @@
+"""Three real brokers over TLS, for each other and for clients; one that has another signer's
+certificate; new files while it runs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from pathlib import Path
+
+from tests.integration.cluster.processes import Broker, Ground, Wire, eventually
+from tests.support.certificates import Signer
+from tq.protocol import messages as m
+
+SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
+
+
+def issue(signer: Signer, folder: Path, name: str) -> dict[str, str]:
+    """The [tls] section of a node, always with the same names of files."""
+    files = {"ca_file": str(folder / f"{name}-ca"), "cert_file": str(folder / f"{name}-cert"), "key_file": str(folder / f"{name}-key")}  # fmt: skip
+    for source, file in zip((signer.ca_file, *signer.pair("127.0.0.1")), files.values(), strict=True):
+        shutil.copy(source, file)
+    return {**files, "clients": "true"}
+
+
+def may_lose(node: Broker, signer: Signer) -> int:
+    with Wire(node.address, tls=signer.client()) as wire:
+        wire.send(m.ClusterStatus(1))
+        return int(wire.receive(1)[0].status["may_lose"])
+
+
+def test_nodes_and_clients_talk_over_tls_and_nodes_take_no_stranger(ground: Ground) -> None:
+    ours, strange = Signer(ground.folder, "ours"), Signer(ground.folder, "strange")
+    nodes = ground.brokers(3, SETTINGS)
+    for node, signer in zip(nodes, (ours, ours, strange), strict=True):
+        config = ground.folder / f"{node.name}.toml"
+        lines = "".join(f'{key} = "{value}"\n' for key, value in issue(signer, ground.folder, node.name).items())
+        config.write_text(config.read_text() + f"[tls]\n{lines}")
+        node.start()
+    eventually("the third is a stranger", lambda: "certificate" in nodes[0].log.read_text().lower(), nodes[0])
+    assert not any(node.ready() for node in nodes)
+    issue(ours, ground.folder, "n3")
+    os.kill(nodes[2].pid, signal.SIGHUP)
+    for node in nodes:
+        node.wait_ready()
+    eventually("all see each other", lambda: may_lose(nodes[2], ours) == 1, nodes[2])

@@ -1,0 +1,485 @@
+"""The page in a real browser, against a real broker: each screen, the buttons, and
+that what users have made stays text."""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+from urllib.parse import quote
+from uuid import UUID, uuid4
+
+import pytest
+from playwright.sync_api import Page, expect, sync_playwright
+
+from tests.integration.cluster.http import Web, started
+from tests.integration.cluster.processes import ROOT, Broker, Ground, Wire, eventually, start_all, tq
+from tests.support.programs import program
+from tests.unit.client.test_celery_tasks import payload
+from tq import Client, GroupSpec, TaskSpec
+from tq.client.operations.streams import Part, to_word
+from tq.model import step_record
+from tq.protocol import messages as m
+
+ALONE = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
+"""A browser that asks for nothing by itself."""
+HOSTILE = '<img src=x onerror="document.title=1"><script>document.title=2</script>'
+SCREENS = ["/", "/queues", "/tasks", "/failures", "/crons", "/workers", "/cluster", "/keys", "/audit"]
+
+
+@pytest.fixture(scope="module")
+def web(shared_ground: Ground, shared_broker: Broker) -> Web:
+    shared_ground.worker(shared_broker, "tq.samples").start()
+    return started(shared_ground, shared_broker)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Any]:
+    chromium = program("chromium", "chromium-browser", "google-chrome")
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium, args=ALONE)
+        yield browser
+        browser.close()
+
+
+@pytest.fixture(scope="module")
+def tab(browser: Any, web: Web) -> tuple[Page, list[str]]:
+    """And what went wrong in it. To open one takes longer than most tests."""
+    page, wrong = browser.new_page(base_url=f"http://{web.address}"), []
+    page.on("request", lambda request: request.url.startswith(f"http://{web.address}/") or wrong.append(request.url))
+    page.on("pageerror", lambda error: wrong.append(str(error)))
+    page.on("console", lambda message: message.type == "error" and wrong.append(message.text))
+    return page, wrong
+
+
+@pytest.fixture
+def page(tab: tuple[Page, list[str]]) -> Iterator[Page]:
+    """Fails if anything is asked of another host, or goes wrong in a script."""
+    page, wrong = tab
+    wrong.clear()
+    page.set_viewport_size({"width": 1280, "height": 720})
+    yield page
+    page.goto("about:blank")  # it asks no more
+    assert wrong == []
+
+
+@pytest.mark.parametrize("path", SCREENS)
+@pytest.mark.parametrize("width", [1280, 375])
+def test_each_screen_fits(page: Page, path: str, width: int) -> None:
+    page.set_viewport_size({"width": width, "height": 800})
+    page.goto(path)
+    assert page.locator("main h1").count() == 1
+    assert page.locator("[aria-current=page]").count() == 1
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+OUTSIDE: Any = """width => [...document.querySelectorAll("main :is(button, a, td, th, input, select):not([type=hidden])")]
+    .filter(part => part.getBoundingClientRect().right > width + 1).map(part => part.textContent)"""
+
+
+def test_long_names_hide_nothing(browser: Any, ground: Ground) -> None:
+    """Nor does anything stand where one has to scroll sideways for it."""
+    broker = ground.broker()
+    broker.start_ready()
+    web = started(ground, broker)
+    name = f"{7:0128}"
+    page = browser.new_page(base_url=f"http://{web.address}")
+    with Client(web.brokers) as client:
+        session = client.register_worker([name], [name], name=name)
+        first, second = [client.submit(name, queue=name, tags=[name], headers={name: name}).id for _ in range(2)]
+        after = client.submit(name, queue=name, depends_on=[second]).id
+        group, ids = str(uuid4()), [str(uuid4()), str(uuid4())]
+        members = [TaskSpec(name, b"", name, id=ids[0]), TaskSpec(name, b"", name, id=ids[1], depends_on=ids[:1])]
+        client.submit_groups(members, [GroupSpec(group, ids, name)])
+        (grant,) = session.claim(1, wait=5)
+        session.fail(grant, f"{name}: {name}", permanent=True)
+        client.submit(name, queue=name)
+        session.claim(1, wait=5)
+        client.pause(name, reason=name)
+        client.create_key(name, queues=[name])
+        web.ask("PUT", f"/crons/{name}", {"expression": "@yearly", "task": {"type": name}})
+        tasks = [
+            f"/queues/{name}",
+            f"/tasks/{first}",
+            f"/tasks/{after}",
+            f"/groups/{group}",
+            f"/bulk/retry_tasks?type={name}",
+        ]
+        for path in [*SCREENS, *tasks]:
+            page.goto(path)
+            for width in (1200, 800, 390):
+                page.set_viewport_size({"width": width, "height": 800})
+                assert page.evaluate(OUTSIDE, width) == [], (width, path)
+                assert page.evaluate("document.documentElement.scrollWidth") <= width, (width, path)
+        session.close()
+    page.close()
+
+
+def test_it_is_readable_without_scripts(browser: Any, web: Web, queue: str) -> None:
+    id = web.submit("t", queue, payload="plain")
+    context = browser.new_context(base_url=f"http://{web.address}", java_script_enabled=False)
+    page = context.new_page()
+    page.goto(f"/tasks/{id}")
+    assert "plain" in page.inner_text("main")
+    page.get_by_role("button", name="Cancel").click()
+    assert "cancelled" in page.inner_text("main .why")
+    context.close()
+
+
+def test_what_users_have_made_stays_text(page: Page, web: Web, queue: str) -> None:
+    """Names, payloads, errors and reasons, wherever they are shown."""
+    hostile = HOSTILE[:100]
+    named = quote(hostile, safe="")
+    id = web.submit(HOSTILE, hostile, payload=HOSTILE, tags=[HOSTILE], headers={HOSTILE: HOSTILE})
+    web.ask("POST", f"/queues/~/pause?name={named}", {"reason": HOSTILE})
+    web.ask("PUT", f"/crons/~?name={named}", {"expression": "@yearly", "task": {"type": HOSTILE}})
+    key = web.ask("POST", "/keys", {"name": hostile}).json["id"]
+    failed = web.submit(HOSTILE, queue)
+    session = web.ask("POST", "/sessions", {"types": [HOSTILE], "queues": [queue], "name": HOSTILE}).json["id"]
+    (grant,) = web.ask("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
+    outcome = {"id": failed, "fence": grant["fence"], "outcome": "failed", "error": HOSTILE, "permanent": True}
+    assert web.ask("POST", f"/sessions/{session}/results", {"results": [outcome]}).json["items"] == ["applied"]
+
+    def look(path: str) -> str:
+        page.goto(path)
+        assert page.locator("main img, main script").count() == 0, path
+        assert page.title() not in ("1", "2"), path
+        return page.inner_text("main")
+
+    for path in ["/workers", *SCREENS]:  # what others have made may take its place there
+        look(path)
+    of_type = f"type={quote(HOSTILE)}"
+    for path in [f"/tasks/{id}", f"/tasks/{failed}", f"/queues/~?name={named}", f"/tasks?{of_type}", f"/bulk/retry_tasks?{of_type}", "/crons", "/keys"]:  # fmt: skip
+        assert "<img src=x" in look(path), path
+    eventually("failures are counted anew", lambda: "<img src=x" in look("/failures"), web.process)
+    nothing = web.ask("GET", f"//search?q={quote(HOSTILE)}x")
+    assert (nothing.status, b"<img" in nothing.body) == (404, False)
+    assert web.ask("GET", f"/tasks/{id}").json["payload"] == HOSTILE
+    assert web.ask("DELETE", f"/keys/{key}").status == 200
+
+
+@pytest.mark.parametrize("width", [1280, 375])
+def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, width: int) -> None:
+    """With what became of each, of any length."""
+    long, undo, child = "x" * 200, uuid4().bytes, web.submit("allowed", queue)
+    id = web.submit("sell", queue)
+    session = web.ask("POST", "/sessions", {"types": ["sell"], "queues": [queue]}).json["id"]
+    (grant,) = web.ask("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
+    rows = [
+        step_record.begun(b"a" * 16, "charge", undo),
+        step_record.result(b"a" * 16, "charge", 200, "application/json", b'"receipt"'),
+        step_record.error(b"b" * 16, long, 10, ["shop.Away", HOSTILE, "Traceback"], None),
+        step_record.tasks(b"c" * 16, "allowed", [UUID(child).bytes]),
+        step_record.sleep(b"d" * 16, 3 * 86_400_000, None),
+        step_record.result(b"e" * 16, "think", 7, "application/json", f'"{long}"'.encode()),
+        step_record.tasks(b"f" * 16, "delivered", [UUID(child).bytes], 0, is_open=True),
+    ]
+    items = [[UUID(id).bytes, int(grant["fence"]), at, row, None, False] for at, row in enumerate(rows)]
+    with Wire(web.brokers) as wire:
+        wire.send(m.Remember(1, UUID(session).bytes, items))
+        assert wire.receive(1)[0].items == [0] * len(rows)
+    page.set_viewport_size({"width": width, "height": 800})
+    page.goto(f"/tasks/{id}")
+    shown = page.locator(".steps tbody tr")
+    assert [text.split()[0] for text in shown.all_inner_texts()] == [
+        "charge",
+        long,
+        "allowed",
+        "sleep",
+        "think",
+        "delivered",
+    ]
+    for at, word in enumerate(["receipt", "shop.Away", "pending", "goes on in 2 days", "x" * 70, "timed out"]):
+        assert word in " ".join(shown.nth(at).inner_text().replace("\xa0", " ").split())
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    assert page.locator("main img").count() == 0
+    page.get_by_role("link", name="allowed").click()
+    assert page.url.endswith(f"/tasks/{child}")
+    items = web.ask("GET", f"/tasks/{id}/steps").json["items"]
+    assert [item["undo"] for item in items][:2] == [str(UUID(bytes=undo)), None]
+    assert items[0]["result"] == "receipt"
+    web.ask("POST", f"/tasks/{id}/cancel", {"grace": 0})
+    assert web.ask("GET", f"/tasks/{id}?wait=20").json["state"] == "cancelled"
+    page.goto(f"/tasks/{id}")
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.get_by_role("button", name="Run again from here").nth(3).click()
+    assert page.inner_text("main .said") == "Submitted as a new task: this one."
+    assert [text.split()[0] for text in shown.all_inner_texts()] == ["charge", long, "allowed"]
+    page.get_by_role("link", name=id).click()
+    assert page.url.endswith(f"/tasks/{id}")
+
+
+@pytest.mark.parametrize("width", [1280, 375])
+def test_a_question_is_answered_on_its_page(page: Page, web: Web, queue: str, width: int) -> None:
+    page.set_viewport_size({"width": width, "height": 800})
+
+    def ask(question: str, schema: Any) -> str:
+        """Returns its id, when its page is shown."""
+        about = {"payload": {"question": question}, "headers": {"tq-answer": json.dumps(schema)}, "promise": True}
+        id = web.submit("allowed", queue, **about)
+        page.goto(f"/tasks?queue={queue}&state=waiting")
+        page.get_by_role("link", name="allowed").click()
+        assert question in page.inner_text("main")
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        return id
+
+    id = ask("May I?", {"type": "boolean"})
+    page.get_by_role("button", name="No", exact=True).click()
+    assert page.inner_text(".said") == "Answered."
+    assert web.ask("GET", f"/tasks/{id}/result").json is False
+    text, number = {"type": "string"}, {"type": "integer"}
+    id = ask(HOSTILE, {"type": "object", "properties": {"by": text, "parts": number}, "required": ["by", "parts"]})
+    page.get_by_label("by").fill("ana")
+    page.get_by_label("parts").fill("2")
+    page.get_by_role("button", name="Answer").click()
+    assert web.ask("GET", f"/tasks/{id}/result").json == {"by": "ana", "parts": 2}
+    assert page.get_by_role("button", name="Answer").count() == 0
+
+
+def test_who_asks_sees_what_a_task_hands_out(page: Page, web: Web, shared_broker: Broker, queue: str) -> None:
+    id = web.submit("t", queue)
+    page.goto(f"/tasks/{id}")
+    with page.expect_response("**/stream"):
+        page.get_by_text("Listen to what it hands out").click()
+    with Client(shared_broker.address) as client:
+        words = [to_word(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})]
+        client.tell([(queue, id, word) for word in words[:2]])
+        expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
+        session = client.register_worker(["t"], queues=[queue])
+        session.fail(*session.claim(wait=30), "once")
+        page.locator("[data-live=history]").wait_for()  # the page has another shape now
+        client.tell([(queue, id, words[2])])
+        expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
+
+
+def test_a_queue_is_paused_and_resumed(page: Page, web: Web, queue: str) -> None:
+    web.submit("t", queue)
+    page.goto(f"/queues/{queue}")
+    page.get_by_label("Why").fill("provider is down")
+    page.get_by_role("button", name="Pause").click()
+    assert "paused" in page.inner_text("main .said")
+    page.goto("/")
+    assert "provider is down" in page.inner_text(".needs")
+    page.goto(f"/queues/{queue}")
+    page.get_by_role("button", name="Resume").click()
+    assert web.ask("GET", f"/queues/{queue}").json["settings"]["paused"] is None
+    page.get_by_label("Maximum length").fill("7")
+    page.get_by_role("button", name="Save").click()
+    assert web.ask("GET", f"/queues/{queue}").json["settings"]["max_length"] == 7
+
+
+def test_many_are_retried_after_a_look(page: Page, web: Web, queue: str) -> None:
+    ids = [web.submit("t", queue) for _ in range(3)]
+    web.ask("POST", "/tasks/cancel", {"queue": queue})
+    page.goto(f"/tasks?queue={queue}&state=cancelled")
+    page.get_by_role("link", name="Retry").click()
+    assert "Retry 3 tasks?" in page.inner_text("h1")
+    assert f"tq retry --queue {queue} --state cancelled" in page.inner_text("main")
+    page.get_by_role("button", name="Retry 3").click()
+    assert "Retried 3 tasks" in page.inner_text(".said")
+    assert web.ask("GET", f"/tasks/{ids[0]}").json["state"] == "pending"
+
+
+def test_a_job_that_takes_longer_is_followed(page: Page, web: Web, queue: str) -> None:
+    """To hold one up is more than a test can do: this one is over when it is looked at."""
+    web.submit("t", queue)
+    job = web.ask("POST", "/tasks/cancel", {"queue": queue}).json
+    page.goto(f"/jobs/{job['operation']}?of=3")
+    assert page.inner_text("h1") == "Cancelled 1 task"
+    assert "That was all" in page.inner_text("main")
+    page.get_by_role("link", name="All jobs").click()
+    assert queue in page.inner_text("main tbody tr:first-child")
+
+
+def test_a_task_runs_again_with_other_arguments(page: Page, web: Web) -> None:
+    id = web.submit("echo", "default", payload={"n": 1})
+    assert web.ask("GET", f"/tasks/{id}?wait=20").json["state"] == "completed"
+    page.goto(f"/tasks/{id}")
+    page.get_by_role("link", name="Run again").click()
+    page.get_by_label("Payload").fill('{"n": ')
+    page.get_by_role("button", name="Submit").click()
+    assert "not JSON" in page.inner_text(".said")
+    page.get_by_role("link", name="Run again").click()
+    page.get_by_label("Payload").fill('{"n": 2}')
+    page.get_by_role("button", name="Submit").click()
+    again = page.url.rpartition("/")[2]
+    assert again != id
+    assert web.ask("GET", f"/tasks/{again}?wait=20").json["payload"] == {"n": 2}
+
+
+@pytest.mark.parametrize(
+    ("payload", "content_type"),
+    [
+        (bytes(range(256)), "image/png"),
+        (b'{"n":1.50, "n":2}\n', "application/json"),
+        (b'{"a":[1,2],"b":"\\u00fc"}', "application/json"),
+        (b"one\r\ntwo\rthree\n", "text/plain"),
+        (b"\none\r\ntwo\r\n", "text/plain; charset=utf-8"),
+        ("Łódź".encode("iso8859-2"), "text/plain; charset=iso-8859-2"),
+        (gzip.compress(b"a"), "application/gzip"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_what_runs_again_is_the_same_bytes_once(page: Page, web: Web, payload: bytes, content_type: str) -> None:
+    """Also if somebody clicks again before there is an answer."""
+    task = {"payload_base64": base64.b64encode(payload).decode(), "content_type": content_type}
+    id = web.submit("same", "nobody", timeout=7, headers={"a": "Ü", "tq-again": "another one"}, **task)
+    page.goto(f"/tasks/{id}")
+    page.get_by_text("Run again with").click()
+    form = page.locator("form[action*=again]")
+    page.evaluate("event => addEventListener('submit', event => event.preventDefault(), {once: true})")
+    form.get_by_role("button").click()
+    fields = form.evaluate("form => new URLSearchParams(new FormData(form)).toString()")
+    form.get_by_role("button").click()
+    page.wait_for_url(lambda url: id not in url)
+    again = page.url.rpartition("/")[2]
+    second = web.ask("POST", f"//again/{id}", body=fields.encode(), Content_Type="application/x-www-form-urlencoded")
+    assert second.headers["location"] == f"/tasks/{again}"
+    raw = web.ask("GET", f"/tasks/{again}").json
+    found = raw.get("payload_base64")
+    assert (raw["content_type"], raw["timeout"], raw["headers"]) == (content_type, 7, {"a": "Ü"})
+    with Client(web.brokers) as client:
+        assert client.get(again).payload == payload, found
+
+
+def test_who_clicks_twice_still_sees_the_new_key(web: Web, queue: str) -> None:
+    (key,) = re.findall(r'name="key" value="(tq_\w+)"', web.ask("GET", "//keys").body.decode())
+    for _ in range(2):
+        made = web.ask("POST", "//keys", body=f"name={queue}&role=viewer&key={key}".encode())
+        assert f'<code class="secret">{key}</code>' in made.body.decode()
+    assert [one["name"] for one in web.ask("GET", "/keys").json["items"]].count(queue) == 1
+
+
+def test_a_task_is_found_by_an_argument(page: Page, web: Web, queue: str) -> None:
+    id = web.submit("shop.bill", queue, payload={"customer": "Ana Ñuñez", "lines": 3})
+    nothing = web.ask("GET", f"//search?q={quote('ana Ñ')}")
+    assert nothing.status == 404
+    (link,) = re.findall(rb'href="(/tasks\?payload=.*?)"', nothing.body)
+    page.goto(link.decode())
+    assert page.locator("tbody tr").count() == 1
+    assert "customer='Ana Ñuñez', lines=3" in page.inner_text("tbody")
+    page.locator("td.name a").first.click()
+    assert page.url.endswith(id)
+
+
+def test_a_task_of_celerys_is_shown_as_such_and_runs_again(page: Page, web: Web, queue: str) -> None:
+    with Client(web.brokers) as client:
+        id = client.submit("shop.add", payload((20, 22), retries=1), queue=queue, content_type="application/json").id
+    page.goto(f"/tasks/{id}")
+    assert "Arguments\n20, 22" in re.sub(r"\n+", "\n", page.inner_text("main"))
+    assert "headers" not in page.inner_text("main")
+    page.get_by_text("Run again with other arguments").click()
+    page.get_by_label("Payload").fill('{"args": [5], "kwargs": {"y": 6}}')
+    page.get_by_role("button", name="Submit").click()
+    assert "5, y=6" in page.inner_text("main")
+    assert not page.url.endswith(id)
+
+
+def test_a_key_that_is_pasted_into_the_search_is_not_shown(web: Web, queue: str) -> None:
+    key = web.ask("POST", "/keys", {"name": queue, "role": "viewer"}).json["key"]
+    for path in (f"//search?q={key}", f"//tasks?type={key}", f"//queues/{key}", f"//{key}"):
+        answer = web.ask("GET", path, Accept="text/html")
+        assert (answer.status >= 400, key in answer.body.decode()) == (True, False), path
+    assert b"tq keys revoke" in web.ask("GET", f"//search?q={key}").body
+
+
+def test_the_example_in_javascript_works_in_its_console(page: Page, web: Web) -> None:
+    (example,) = re.findall(r"^```js\n(.*?)^```$", (ROOT / "docs" / "http.md").read_text(), re.MULTILINE | re.DOTALL)
+    page.goto("/")
+    text = example.replace("127.0.0.1:8080", web.address).replace("console.log", "return ")
+    assert page.evaluate(f"async () => {{ {text} }}") == "completed"
+
+
+def test_it_follows_what_happens(page: Page, web: Web, queue: str) -> None:
+    id = web.submit("t", queue)
+    page.goto(f"/tasks/{id}")
+    web.ask("POST", f"/tasks/{id}/cancel")
+    page.wait_for_selector(".why.cancelled, .why .state.cancelled", timeout=20_000)
+    page.goto("/")
+    page.keyboard.press("/")
+    page.keyboard.type(id[:18])
+    page.keyboard.press("Enter")
+    page.wait_for_url(f"**/tasks/{id}")
+
+
+def test_a_row_with_the_keyboard_s_focus_keeps_it(page: Page, web: Web, queue: str) -> None:
+    for name in (queue, "above it"):
+        web.ask("PUT", f"/queues/~?name={quote(name)}", {"max_length": 9})
+    page.goto("/queues")
+    page.keyboard.press("Tab")
+    row = page.locator(f'tr[data-key="{queue}"]')
+    row.get_by_role("link").first.focus()
+    for _ in range(5):
+        web.submit("nobody runs this", queue)  # so it moves to the top
+    row.locator("[data-l=pending]", has_text="5").wait_for(timeout=20_000)
+    assert page.evaluate("document.activeElement.textContent") == queue
+
+
+def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Ground) -> None:
+    """By clicks alone, on three nodes: why a task does not run, a retry of all that failed alike, and who leads."""
+    nodes = ground.brokers(3)
+    start_all(nodes)
+    ground.worker(nodes[0], "tq.samples").start()
+    web = started(ground, nodes[0])
+    failed = [web.submit("fail", "default", payload_base64="ZmF0YWw6IG5v") for _ in range(3)]
+    web.submit("label", "print")
+    for id in failed:
+        assert web.ask("GET", f"/tasks/{id}?wait=20").json["state"] == "dead"
+    context = browser.new_context(base_url=f"http://{web.address}")
+    page = context.new_page()
+
+    page.goto("/")
+    assert page.inner_text("h1") == "No worker takes tasks from print."
+    page.locator(".needs li", has_text="print").get_by_role("link", name="See").click()
+    page.get_by_role("link", name="Pending").click()
+    page.get_by_role("link", name="label", exact=True).click()
+    assert "no worker is connected that runs type 'label'" in page.inner_text(".why")
+    assert "tq worker MODULE --queues print" in page.inner_text(".next")
+
+    page.get_by_role("link", name="Overview", exact=True).click()
+    page.get_by_role("link", name="Retry 3…").click()
+    assert page.inner_text("h1") == "Retry 3 tasks?"
+    assert "Nothing has been done yet" in page.inner_text("main")
+    assert web.ask("GET", f"/tasks/{failed[0]}").json["state"] == "dead"
+    page.get_by_role("button", name="Retry 3").click()
+    assert "Retried 3 tasks" in page.inner_text("main")
+    assert len(web.ask("GET", f"/tasks/{failed[0]}?wait=20").json["history"]) == 2
+
+    page.get_by_role("link", name="Cluster").click()
+    leader = web.ask("GET", "/cluster").json["cluster"]["leader"]
+    assert page.inner_text("h1") == f"{leader} leads. 1 more node may fail."
+    context.close()
+
+
+def test_people_sign_in_with_a_key(browser: Any, ground: Ground) -> None:
+    admin = ground.folder / "admin.key"
+    assert tq("keys", "new", str(admin)).returncode == 0
+    broker = ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
+    broker.start()
+    key = admin.read_text().strip()
+    web = started(ground, broker)
+    bearer = {"Authorization": f"Bearer {key}"}
+    eventually("it leads", lambda: web.ask("GET", "/queues", **bearer).status == 200, broker)
+    viewer = web.ask("POST", "/keys", {"name": "ro", "role": "viewer"}, **bearer).json["key"]
+    context = browser.new_context(base_url=f"http://{web.address}")
+    page = context.new_page()
+    page.goto("/queues/mail")
+    page.get_by_label("Key").fill("tq_nonsense")
+    page.get_by_role("button", name="Sign in").click()
+    assert "is not a tq key" in page.inner_text("main")
+    page.get_by_label("Key").fill(viewer)
+    page.get_by_role("button", name="Sign in").click()
+    page.wait_for_url("**/queues/mail")
+    assert page.get_by_role("button", name="Pause").count() == 0, "what the key may not do is not offered"
+    assert page.get_by_role("link", name="Keys").count() == 0
+    (cookie,) = [cookie for cookie in context.cookies() if cookie["name"].startswith("tq_")]
+    assert cookie["httpOnly"]
+    assert cookie["sameSite"] == "Lax"
+    assert viewer not in cookie["value"]
+    page.get_by_role("button", name="Sign out").click()
+    page.goto("/")
+    assert "/login" in page.url
+    context.close()

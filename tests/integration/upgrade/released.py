@@ -1,0 +1,50 @@
+"""The code that was released, out of this repository's own history, to be run beside today's."""
+
+from __future__ import annotations
+
+import subprocess
+import tarfile
+from io import BytesIO
+from pathlib import Path
+
+import attrs
+import pytest
+
+from tests.support.archives import unpack_all
+
+ROOT = Path(__file__).parents[3]
+
+
+@attrs.frozen
+class Release:
+    """A released version.
+
+    Attributes:
+        formats: The newest log entry format that it supports.
+        has_workflows: It has workflows, schedules, groups, limits, API keys, notes and the web UI.
+        has_steps: It has durable tasks.
+    """
+
+    commit: str
+    formats: int
+    has_workflows: bool
+    has_steps: bool = False
+
+
+FIRST = Release("be9228d", 2, has_workflows=False)  # 0.1.0: store format 1, protocol 1
+SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backup format 1
+THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: step records, the outbox table
+RELEASES = [FIRST, SECOND, THIRD]
+
+
+def unpack(folder: Path, commit: str) -> Path:
+    """Into ``folder``, which then belongs at the front of PYTHONPATH. Skips the
+    test where the history ends before it."""
+    packed = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, capture_output=True, check=False, timeout=60)
+    if packed.returncode:
+        pytest.skip(
+            f"the history of this clone has no commit {commit} (git fetch --unshallow): {packed.stderr.decode()}"
+        )
+    with tarfile.open(fileobj=BytesIO(packed.stdout)) as archive:
+        unpack_all(archive, folder)
+    return folder

@@ -1,0 +1,74 @@
+"""Suspends the orders of ``durable_orders.py`` with one version of tq, and finishes them with another."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.integration.cluster.processes import eventually
+from tests.integration.upgrade.durable_orders import AFTER_APPROVAL, BEFORE_APPROVAL, LEDGER
+from tq import Client
+from tq.bench.processes import Ground, Process
+
+HERE = Path(__file__).parent
+WAIT_S = 60.0
+ORDERS = ("approved", "cancelled")
+
+
+def suspend_orders(ground: Ground, brokers: str, code: Path | None) -> None:
+    """Run the orders until they are suspended. ``code`` is a release's directory, or None for the current code."""
+    worker = _start_worker(ground, brokers, code)
+    for order in ORDERS:
+        _run(f"sell.options(tags=[{order!r}]).submit({order!r})", brokers, code)
+    with Client(brokers) as client:
+
+        def are_suspended() -> bool:
+            promises = client.list(type="approved", state="waiting").tasks
+            return len(promises) == len(client.list(type="durable_orders.sell", state="waiting").tasks) == len(ORDERS)
+
+        eventually("the orders are suspended", are_suspended, worker, WAIT_S)
+    assert worker.stop() == 0, worker.tail()
+    assert _take_effects(ground) == dict.fromkeys(ORDERS, BEFORE_APPROVAL)
+
+
+def finish_orders(ground: Ground, brokers: str, code: Path | None) -> None:
+    """Approve one order and cancel the other. Check that no stored step runs again."""
+    worker = _start_worker(ground, brokers, code)
+    with Client(brokers) as client:
+        approved, cancelled = (client.list(tag=order).tasks[0].id for order in ORDERS)
+        _run("approved.complete('approved', True)", brokers, code)
+        assert client.wait(approved, WAIT_S).result == b'"4200 cents, 3 parcels, backordered"'
+        client.cancel(cancelled)
+        eventually(
+            "the compensation has run",
+            lambda: client.list(type="durable_orders.refund", state="completed").tasks,
+            worker,
+            WAIT_S,
+        )
+    assert worker.stop() == 0, worker.tail()
+    assert _take_effects(ground) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
+
+
+def _start_worker(ground: Ground, brokers: str, code: Path | None) -> Process:
+    shutil.copy(HERE / "durable_orders.py", ground.folder)  # keeps this checkout's path out of archived tracebacks
+    worker = ground.worker(brokers, "durable_orders", path=[*filter(None, [code]), ground.folder])
+    worker.start()
+    return worker
+
+
+def _run(statement: str, brokers: str, code: Path | None) -> None:
+    environ = {"PYTHONPATH": ":".join(map(str, filter(None, [code, HERE]))), "TQ_BROKERS": brokers}
+    program = f"from durable_orders import *; {statement}"
+    subprocess.run([sys.executable, "-P", "-c", program], env=environ, check=True, timeout=WAIT_S)
+
+
+def _take_effects(ground: Ground) -> dict[str, list[str]]:
+    """Return the recorded effects by order, and empty the ledger."""
+    ledger = ground.folder / LEDGER
+    effects: dict[str, list[str]] = {}
+    for order, effect in map(str.split, ledger.read_text().splitlines()):
+        effects.setdefault(order, []).append(effect)
+    ledger.unlink()
+    return effects

@@ -1,0 +1,28 @@
+"""A suspended durable task resumes under another version of tq without repeating a step."""
+
+import pytest
+
+from tests.integration.upgrade import released
+from tests.integration.upgrade.suspended import finish_orders, suspend_orders
+from tests.integration.upgrade.test_upgrade import SETTINGS, use_version
+
+RELEASES = [release for release in released.RELEASES if release.has_steps]
+
+
+@pytest.mark.parametrize("old", RELEASES, ids=lambda release: release.commit, indirect=True)
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param(("old", "old"), ("new", "new"), id="everything upgraded"),
+        pytest.param(("old", "old"), ("old", "new"), id="worker upgraded first"),
+        pytest.param(("new", "new"), ("new", "old"), id="old worker resumes"),
+    ],
+)
+def test_suspended_tasks_resume(ground, old, before, after):
+    """``before`` and ``after`` are the versions of the broker and of the worker."""
+    broker = ground.broker(SETTINGS)
+    for phase, (broker_version, worker_version) in ((suspend_orders, before), (finish_orders, after)):
+        use_version(broker, old if broker_version == "old" else None)
+        broker.start_ready()
+        phase(ground, broker.address, old.code if worker_version == "old" else None)
+        broker.kill()

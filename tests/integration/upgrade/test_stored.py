@@ -1,0 +1,79 @@
+"""What each release left on the disk is read by today's code, and means the same."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.integration.upgrade.stored import FOLDER, STATE
+from tests.support.archives import unpack_all
+from tq.broker.offline import read_tasks, restore
+from tq.raft.log.sync import InlineSync
+from tq.raft.membership import bootstrap
+from tq.raft.node import Node
+from tq.sim.clock import VirtualClock
+from tq.sim.random import SeededRandom
+from tq.statemachine.apply import Machine
+from tq.store.digest import state_digest
+from tq.store.lmdb_store import LmdbStore
+from tq.store.memory import MemoryStore
+from tq.system import RealClock, RealDisk, RealRandom
+
+
+@pytest.fixture(params=sorted(FOLDER.iterdir()), ids=lambda path: path.name.partition(".")[0])
+def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    with tarfile.open(request.param) as archive:
+        unpack_all(archive, tmp_path)
+    return tmp_path / "data"
+
+
+def told(data: Path) -> tuple[int, str]:
+    """Applied index and digest, by the code that wrote them."""
+    index, digest = (data / STATE).read_text().split()
+    return int(index), digest
+
+
+def test_the_store_has_the_state_that_it_had(data: Path) -> None:
+    store = LmdbStore.open(RealDisk(str(data)), "store", RealClock())
+    try:
+        assert (store.checkpointed_index, state_digest(store.txn).hex()) == told(data)
+    finally:
+        store.close()
+
+
+def test_the_log_gives_the_state_that_it_gave(data: Path) -> None:
+    last_index, digest = told(data)
+    disk, clock = RealDisk(str(data)), VirtualClock()
+    record = bootstrap.peek(disk)
+    assert record is not None
+    assert record.is_formed
+    node = Node(
+        node_id=record.node_id, peers=[], disk=disk, clock=clock, random=SeededRandom(1), sync=InlineSync(clock),
+        applied_index=0, election_ms=(100, 200), heartbeat_ms=50, founders=record.members,
+    )  # fmt: skip
+    store = MemoryStore()
+    machine = Machine(store.txn)
+    try:
+        while node.committed.index < last_index:
+            clock.advance_ms(50)
+            node.turn()
+        for entry in node.committed.read(1, last_index + 1):
+            if entry.data:
+                machine.apply(entry.index, entry.data)
+    finally:
+        node.close()
+    assert state_digest(store.txn).hex() == digest
+
+
+def test_a_new_cluster_begins_with_it(data: Path, tmp_path: Path) -> None:
+    with read_tasks.opened(str(data)) as txn:
+        tasks = {row["id"] for row in read_tasks.tasks(txn, {})}
+    disk = RealDisk(str(tmp_path / "new"))
+    disk.lock()
+    restored = restore.restore_node(disk, RealClock(), RealRandom(), "n1", str(data))
+    disk.unlock()
+    assert restored.missing is None
+    with read_tasks.opened(str(tmp_path / "new")) as txn:
+        assert {row["id"] for row in read_tasks.tasks(txn, {})} == tasks

@@ -1,0 +1,38 @@
+"""A backup of each release is restored by today's code. The files are never made anew."""
+
+from __future__ import annotations
+
+import lzma
+from pathlib import Path
+
+import pytest
+
+from tests.integration.upgrade.stored import BACKUPS
+from tq.broker.offline import read_tasks, restore
+from tq.system import RealClock, RealDisk, RealRandom
+
+TASKS = {
+    "format-1": {"scheduled": 2, "pending": 3, "completed": 1, "cancelled": 6, "expired": 1, "dead": 1},
+    "25ce1269": {
+        "waiting": 2, "scheduled": 5, "pending": 6, "completed": 4, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+    },
+    "440c2742": {
+        "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+    },
+}  # fmt: skip
+
+
+def test_each_is_tried() -> None:
+    assert {path.stem for path in BACKUPS.iterdir()} == set(TASKS)
+
+
+@pytest.mark.parametrize("name", TASKS)
+def test_it_is_restored(name: str, tmp_path: Path) -> None:
+    disk = RealDisk(str(tmp_path))
+    disk.lock()
+    with lzma.open(BACKUPS / f"{name}.xz") as stream:
+        restored = restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
+    disk.unlock()
+    assert {state: count for state, count in restored.tasks.items() if count} == TASKS[name]
+    with read_tasks.opened(str(tmp_path)) as txn:
+        assert len(list(read_tasks.tasks(txn, {}, parts=7))) == sum(restored.tasks.values())

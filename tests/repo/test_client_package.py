@@ -1,0 +1,65 @@
+"""``tq-client`` (deploy/client/pyproject.toml) has few packages: these are enough for who submits."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+CLIENT: tuple[str, ...] = runpy.run_path(str(ROOT / "deploy" / "client" / "metadata.py"))["CLIENT"]
+ALONE = f"""
+import sys
+from importlib.machinery import PathFinder
+
+class Alone:
+    '''Finds what is Python's own or of tq, the packages of a client, and what these need.'''
+    def find_spec(self, name, path=None, target=None):
+        known = {{*sys.stdlib_module_names, "tq", *{CLIENT}, "attr", "idna", "sniffio", "typing_extensions"}}
+        is_known = name.partition(".")[0] in known or name.startswith("_sysconfigdata")
+        return PathFinder.find_spec(name, path, target) if is_known else None
+
+sys.meta_path = [finder for finder in sys.meta_path if finder is not PathFinder] + [Alone()]
+"""
+SUBMITS = """
+import asyncio
+from tq import App, BrokerUnavailable, group
+from tq.model.cron import times
+
+app = App("127.0.0.1:1", timeout=0.1)
+
+@app.cron("0 3 * * *", tz="Europe/Berlin")
+@app.task
+def work(number: int = 1) -> int:
+    return number
+
+async def main():
+    async with app:
+        await work.asubmit(2)
+
+for submit in (lambda: work.submit(2), lambda: group(work.task(n) for n in range(2)).submit(), lambda: asyncio.run(main())):
+    try:
+        submit()
+    except BrokerUnavailable:
+        continue
+    raise AssertionError("nobody listens there")
+"""
+
+
+def alone(code: str) -> subprocess.CompletedProcess[str]:
+    environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+    return subprocess.run([sys.executable, "-c", ALONE + code], env=environ, capture_output=True, text=True, timeout=60)
+
+
+def test_an_app_submits() -> None:
+    done = alone(SUBMITS)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_command_says_what_it_lacks() -> None:
+    done = alone("from tq.cli import program; program()")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.startswith("tq: typer is not installed")
+    assert "./deploy/client[worker]" in done.stderr

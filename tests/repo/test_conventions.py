@@ -1,0 +1,189 @@
+"""The order of the house: how tests are written, what the pages name is there, and
+the product speaks of itself alone."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+from tests.repo.test_layers import read
+
+ROOT = Path(__file__).parents[2]
+FOLDERS = ["tq", "tests", "docs", "cluster", "deploy", ".ci"]
+PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
+TEXTS = {".py", ".md", ".txt", ".toml", ".yml", ".yaml", ".json", ".sh", ".cfg", ""}
+
+# ---- how tests are written -----------------------------------------------------------------------------------
+
+REAL_TIME = [
+    "tests/integration/celery_guide/*",
+    "tests/integration/cluster/*",
+    "tests/system/deploy/*",
+    "tests/tools/soak/*",
+    "tests/tools/torture/*",
+    "tests/system/powerloss/*",
+]  # real processes
+REAL_THREADS = [
+    "tests/unit/client/test_sync_client.py",  # polls, with an end, until a thread of the client got there
+    "tests/unit/worker/process_handlers.py",  # runs in a child, where it plays a handler that is busy
+]
+
+
+def breaches_of(path: str, text: str) -> Iterator[str]:
+    for line, name in read(path, text).uses:
+        if name.startswith(("unittest.mock", "mock.", "pytest_mock")):
+            yield f"{path}:{line}: {name}: play it with a fake"
+        if name == "time.sleep" and not any(fnmatch(path, pattern) for pattern in REAL_TIME + REAL_THREADS):
+            yield f"{path}:{line}: a test never sleeps: it waits for the event, or moves a virtual clock"
+
+
+def test_tests_neither_sleep_nor_mock() -> None:
+    paths = sorted((ROOT / "tests").rglob("*.py"))
+    found = [
+        b for path in paths for b in breaches_of(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8"))
+    ]
+    assert found == []
+
+
+def test_sleeps_and_mocks_are_seen() -> None:
+    assert list(breaches_of("tests/unit/x.py", "import time as t\nt.sleep(1)"))
+    assert list(breaches_of("tests/unit/x.py", "from unittest.mock import Mock"))
+    assert not list(breaches_of("tests/integration/cluster/x.py", "import time\ntime.sleep(1)"))
+
+
+# ---- the product speaks of itself alone ------------------------------------------------------------------
+
+ELSEWHERE = [
+    "shared" + "/design",
+    "../" + "shared",
+    "/" + "work/",
+    "pypi" + ".org",
+    "pythonhosted" + ".org",
+    "npmjs" + ".org",
+]
+
+
+def texts() -> list[Path]:
+    found = [path for path in ROOT.iterdir() if path.is_file() and path.suffix in TEXTS and path.name != ".git"]
+    for folder in FOLDERS:
+        found += [path for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix in TEXTS]
+    return sorted(path for path in found if "__pycache__" not in path.parts)
+
+
+def test_nothing_refers_to_places_outside() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}: {word}"
+        for path in texts()
+        for word in ELSEWHERE
+        if word in path.read_text(encoding="utf-8", errors="replace")
+    ]
+    assert len(texts()) > 100
+    assert not found
+
+
+# ---- what the pages name is there --------------------------------------------------------------------------
+
+
+def prose(page: Path) -> str:
+    """Without blocks of code."""
+    return re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that repository hosts make for the page's headings, and those of its API entries."""
+    headings = re.findall(r"^#+ +(.+)$", prose(page), re.MULTILINE)
+    entries = set(re.findall(r"^::: (\S+)$", prose(page), re.MULTILINE))
+    return entries | {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
+
+
+def broken_links(page: Path) -> list[str]:
+    broken = []
+    for target in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
+        if re.match(r"[a-z]+:", target):
+            continue
+        name, _, anchor = target.partition("#")
+        file = (page.parent / name).resolve() if name else page
+        if not file.exists() or (anchor and file.suffix == ".md" and anchor not in anchors(file)):
+            broken.append(target)
+    return broken
+
+
+def missing_paths(page: Path) -> list[str]:
+    """Files and folders of ours between backticks: `tq/a.py`, `docs/b.md`, `tests/simulation/cluster/`."""
+    named = re.findall(r"`((?:tq|tests|docs|cluster|deploy)/[\w./*-]*)`", page.read_text(encoding="utf-8"))
+    return [name for name in named if not list(ROOT.glob(name.rstrip("/")))]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
+def test_pages_name_what_is_there(page: Path) -> None:
+    assert broken_links(page) == []
+    assert missing_paths(page) == []
+
+
+def test_each_page_can_be_reached_from_the_readme() -> None:
+    reached: set[Path] = set()
+    todo = [ROOT / "README.md"]
+    while todo:
+        page = todo.pop()
+        if page in reached or page.suffix != ".md":
+            continue
+        reached.add(page)
+        targets = re.findall(r"\]\(([^)#\s]+)(?:#[\w.-]*)?\)", prose(page))
+        todo += [(page.parent / target).resolve() for target in targets if not re.match(r"[a-z]+:", target)]
+    lonely = sorted(page.relative_to(ROOT).as_posix() for page in set(PAGES) - reached)
+    assert not lonely, "give them a row in README.md, under Documentation"
+
+
+def test_each_page_is_in_the_navigation_of_the_site() -> None:
+    config = (ROOT / "docs" / "site" / "mkdocs.yml").read_text(encoding="utf-8")
+    listed = {ROOT / name for name in re.findall(r"(\S+\.md)$", config, re.MULTILINE)}
+    decision_records = set((ROOT / "docs" / "decisions").glob("0*.md"))  # Their index page lists them.
+    assert listed == set(PAGES) - decision_records
+
+
+def test_broken_links_are_seen(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(
+        "# A first, `b`\n[x](#a-first-b) [y](#gone) [z](no.md) [w](page.md#no) [ok](https://example.org)\n`tq/no.py`"
+    )
+    assert broken_links(page) == ["#gone", "no.md", "page.md#no"]
+    assert missing_paths(page) == ["tq/no.py"]
+
+
+# ---- make --------------------------------------------------------------------------------------------------
+
+MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
+TARGETS = set(re.findall(r"^([a-z-]+):", MAKEFILE, re.MULTILINE))
+
+
+def test_help_shows_each_target_and_no_other() -> None:
+    phony = set(" ".join(re.findall(r"^\.PHONY:(.*)$", MAKEFILE, re.MULTILINE)).split())
+    shown = set(re.findall(r"^([a-z-]+):.*##", MAKEFILE, re.MULTILINE))
+    assert shown == phony == TARGETS
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="no make here")
+def test_help_is_printed() -> None:
+    done = subprocess.run(
+        ["make", "--no-print-directory", "help"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=True
+    )
+    assert set(re.findall(r"make ([a-z-]+)", done.stdout)) == TARGETS
+
+
+def test_targets_run_modules_that_are_there() -> None:
+    modules = set(re.findall(r"-m ((?:cluster|tests|tq)[\w.]*)", MAKEFILE))
+    gone = {m for m in modules if not any((ROOT / m.replace(".", "/")).with_suffix(s).exists() for s in (".py", ""))}
+    assert not gone
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
+def test_pages_name_targets_that_are_there(page: Path) -> None:
+    named = set(re.findall(r"`make ([a-z-]+)", page.read_text(encoding="utf-8")))
+    named |= set(re.findall(r"^\$? ?make ([a-z-]+)", page.read_text(encoding="utf-8"), re.MULTILINE))
+    assert named <= TARGETS

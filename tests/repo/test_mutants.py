@@ -1,0 +1,37 @@
+"""Bugs can only be planted while the source reads as it did. So this belongs to the long run (``TQ_LONG=1``), and does
+not hold up who changes the source. ``make mutants`` shows what catches them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.tools.mutants import cluster, raft, steps
+from tests.tools.mutants.plant import plant
+from tests.tools.mutants.suites import sources
+from tests.tools.torture import mutants as torture
+
+Changes = tuple[tuple[str, str, str], ...]
+SUITES: dict[str, list[tuple[str, Changes]]] = {
+    "raft": [(one.name, one.changes) for one in raft.MUTANTS],
+    "cluster": [(one.name, one.changes) for one in cluster.MUTANTS],
+    "steps": [(one.name, one.changes) for one in steps.MUTANTS],
+    "torture": [(one.name, one.edits) for one in torture.MUTANTS],
+}
+
+
+@pytest.fixture(scope="module")
+def copy() -> Iterator[Path]:
+    with sources() as copy:
+        yield copy
+
+
+@pytest.mark.skipif(not os.environ.get("TQ_LONG"), reason="for the long run")
+@pytest.mark.parametrize("suite", SUITES)
+def test_each_bug_can_be_planted(copy: Path, suite: str) -> None:
+    for name, changes in SUITES[suite]:
+        for file, text in plant(copy, name, changes).items():
+            file.write_text(text)

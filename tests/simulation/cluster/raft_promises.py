@@ -1,0 +1,50 @@
+"""What was proposed stands where that was said, or nowhere; each read sees all that was committed before it came."""
+
+from __future__ import annotations
+
+from tq.raft.commit_queue import Entry
+from tq.raft.read_index import ReadEnd
+from tq.sim.checkers.violation import Breach
+
+
+class RaftPromises:
+    """
+    Attributes:
+        reads_answered: how many reads were answered.
+    """
+
+    def __init__(self) -> None:
+        self._proposed: dict[tuple[int, int], bytes] = {}  # by term and index
+        self._reads: dict[tuple[str, int], int] = {}
+        self.reads_answered = 0
+
+    def proposed(self, term: int, index: int, data: bytes) -> None:
+        if (term, index) in self._proposed:
+            raise Breach(f"{data!r} is promised index {index} in term {term}, which another proposal has")
+        self._proposed[term, index] = data
+
+    def read_began(self, life: str, ticket: int, committed_index: int) -> None:
+        """``committed_index``: the highest that anybody handed out so far."""
+        self._reads[(life, ticket)] = committed_index
+
+    def read_ended(self, life: str, end: ReadEnd) -> None:
+        committed_index = self._reads.pop((life, end.ticket))
+        if end.index is None:
+            return
+        self.reads_answered += 1
+        if end.index < committed_index:
+            raise Breach(f"{life}: a read is answered at {end.index}, but {committed_index} was committed when it came")
+
+    def died(self, life: str) -> None:
+        """What it had not answered nobody will."""
+        self._reads = {key: index for key, index in self._reads.items() if key[0] != life}
+
+    def check(self, committed: dict[int, Entry], waiting: set[str]) -> None:
+        """At the end. ``waiting``: lives that still lead, whose reads may be open."""
+        for (term, index), data in self._proposed.items():
+            entry = committed.get(index)
+            if entry is not None and entry.term == term and entry.data != data:
+                raise Breach(f"{data!r} was promised index {index} in term {term}, but there stands {entry}")
+        hanging = [key for key in self._reads if key[0] not in waiting]
+        if hanging:
+            raise Breach(f"reads without an end: {hanging}")

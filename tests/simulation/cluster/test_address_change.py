@@ -1,0 +1,137 @@
+"""Nodes listen elsewhere after a restart: their own configuration says so, and nobody else's."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.cluster.test_broker_membership import add
+from tests.simulation.cluster.test_cluster_scripts import Talk, _quiet, equal_at_the_end, leader_and_followers  # noqa: F401 - a fixture
+from tests.simulation.cluster.test_rebuilt_brokers import lose_disk, rebuilt
+from tq.config import PeerEntry
+from tq.protocol import messages as m
+from tq.protocol.peer import NODES
+from tq.raft.log.voter_lists import Admission
+from tq.sim.cluster import SimCluster
+
+
+def started() -> SimCluster:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    return cluster
+
+
+def new_entry(name: str) -> PeerEntry:
+    number = int(name[1:])
+    return PeerEntry(name, f"127.0.0.1:{9_000 + number}", f"127.0.0.1:{9_100 + number}")
+
+
+def move(cluster: SimCluster, name: str) -> None:
+    cluster.kill(name)
+    cluster.hosts[name].configure(new_entry(name))
+    cluster.start(name)
+
+
+def seats(cluster: SimCluster, name: str) -> dict[str, Admission]:
+    return dict(cluster.broker(name).node.voting.admitted)
+
+
+def addresses(cluster: SimCluster, name: str) -> dict[str, tuple[str, ...]]:
+    """By the log of ``name``."""
+    return {id: seat.addresses for id, seat in seats(cluster, name).items()}
+
+
+@pytest.mark.parametrize("who", ["leader", "voter", "follower"])
+def test_the_log_has_the_new_address_and_the_old_role(who: str) -> None:
+    cluster = started()
+    leader, voter, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    moved = {"leader": leader, "voter": voter, "follower": "n4"}[who]
+    stays = voter if who == "leader" else leader
+    before = seats(cluster, stays)
+    client = cluster.hosts[stays].connect()
+    client.ask(m.Hello, 1, 1, "test", [NODES])
+    move(cluster, moved)
+    new = new_entry(moved)
+    cluster.run_until(lambda: addresses(cluster, stays)[moved] == (new.peer, new.client), 10_000, "the log has it")
+    cluster.run(100)
+    assert isinstance(client.pushes[-1], m.Nodes)
+    assert new.client in client.pushes[-1].addresses
+    for name, seat in seats(cluster, stays).items():
+        assert (seat.incarnation, seat.standing) == (before[name].incarnation, before[name].standing)
+    for name in cluster.hosts:  # their files have the old address
+        cluster.kill(name)
+        cluster.start(name)
+    cluster.run(3_000)
+    Talk(cluster, cluster.elect()).submit(1)
+    for name, host in cluster.hosts.items():
+        assert len(host.reachable) == 3, name
+    equal_at_the_end(cluster)
+
+
+def test_a_cluster_that_never_grew_finds_those_that_moved_one_after_the_other() -> None:
+    cluster = started()
+    for name in ("n1", "n2"):
+        move(cluster, name)
+        cluster.run(5_000)
+    for name in ("n1", "n2"):
+        cluster.kill(name)
+    for name in ("n1", "n2"):
+        cluster.start(name)
+    cluster.kill("n3")
+    cluster.run(5_000)
+    Talk(cluster, cluster.elect()).submit(1)
+
+
+def test_all_move_at_once_and_all_files_say_so() -> None:
+    """The log has the old addresses alone."""
+    cluster = started()
+    add(cluster, "n4")
+    for name in cluster.hosts:
+        cluster.kill(name)
+    for name, host in cluster.hosts.items():
+        host.configure(*map(new_entry, cluster.hosts))
+        cluster.start(name)
+    cluster.run(5_000)
+    Talk(cluster, cluster.elect()).submit(1)
+    assert all(host.reachable for host in cluster.hosts.values())
+
+
+def test_a_lost_node_comes_back_on_another_machine() -> None:
+    cluster = started()
+    leader, lost, _ = leader_and_followers(cluster)
+    lose_disk(cluster, lost)
+    cluster.run(3_000)  # until it is known to be gone
+    cluster.hosts[lost].configure(new_entry(lost))
+    rebuilt(cluster, Talk(cluster, leader), lost)
+    new = new_entry(lost)
+    cluster.run_until(lambda: addresses(cluster, leader)[lost] == (new.peer, new.client), 10_000, "the log has it")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_node_that_did_not_move_changes_nothing(is_lost: bool) -> None:
+    cluster = started()
+    for name in list(cluster.hosts):
+        cluster.kill(name)
+        cluster.start(name)
+        cluster.run(3_000)
+    if is_lost:
+        leader, lost, _ = leader_and_followers(cluster)
+        lose_disk(cluster, lost)
+        cluster.run(3_000)
+        rebuilt(cluster, Talk(cluster, leader), lost)
+        cluster.run(3_000)
+    for name in cluster.hosts:
+        assert not any(addresses(cluster, name).values()), "an older version can go on"
+
+
+def test_who_has_nothing_of_the_log_yet_finds_a_leader_that_has_moved() -> None:
+    cluster = started()
+    leader, moved, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    cluster.kill("n4")
+    move(cluster, moved)
+    cluster.run_until(lambda: bool(addresses(cluster, leader)[moved]), 10_000, "the log has it")
+    cluster.start("n4")
+    cluster.kill(leader)
+    cluster.run_until(lambda: moved in cluster.hosts["n4"].reachable, 10_000, "n4 finds it")

@@ -1,0 +1,551 @@
+"""Whole brokers with real handshakes: a cluster gets more nodes while it works, and lets others go."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
+from tq import limits
+from tq.broker.cluster.format_gate import FORMAT_OF_SILENT
+from tq.broker.cluster_member import TELL_MS
+from tq.broker.offline import rebuild
+from tq.config import PeerEntry
+from tq.errors import Backpressure, InvalidRequest, NotLeader, Unsupported
+from tq.protocol import messages as m
+from tq.raft.log.damage_messages import removed_text
+from tq.raft.log.voter_lists import PATH
+from tq.raft.membership.bootstrap import Identity
+from tq.sim.cluster import SimCluster
+from tq.sim.disk import SimDisk
+from tq.sim.random import SeededRandom
+from tq.store.memory import MemoryStore
+
+READY_MS = limits.FOLLOWER_READY_MS
+
+
+def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
+    """Asked for again as a client does it, until there is an answer."""
+    for _ in range(50):
+        try:
+            return Talk(cluster, cluster.elect_among()).call(m.ChangeCluster, kind, {"node": name, **arguments}).answer
+        except (NotLeader, Backpressure):
+            cluster.run(100)
+    pytest.fail("never answered")
+
+
+def newcomers(cluster: SimCluster) -> list[str]:
+    """That the leader can reach."""
+    leader = cluster.leader()
+    if leader is None:
+        return []
+    room = cluster.broker(leader).leadership.adding.waiting_room
+    return sorted(entry.id for entry in room.entries if room.obstacle(entry.id) is None)
+
+
+def add(cluster: SimCluster, *names: str) -> None:
+    """What operators do: they start the brokers, and type ``tq cluster add``."""
+    for name in names:
+        cluster.arrive(name)
+        cluster.start(name)
+    cluster.run_until(lambda: newcomers(cluster) == sorted(names), 5_000, f"{names} wait")
+    for name in names:
+        change(cluster, "add", name)
+
+
+def voters(cluster: SimCluster) -> tuple[str, ...]:
+    leader = cluster.leader()
+    return () if leader is None else cluster.broker(leader).node.voting.voters
+
+
+def shown(cluster: SimCluster, name: str) -> dict[str, Any]:
+    status: dict[str, Any] = Talk(cluster, name).call(m.ClusterStatus).status
+    return status
+
+
+def standings(status: dict[str, Any]) -> dict[str, str]:
+    return {node["id"]: node["standing"] for node in status["nodes"]}
+
+
+def test_three_become_five_and_three_others_are_left() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, *_ = leader_and_followers(cluster)
+    for number in range(20):
+        Talk(cluster, leader).submit(number)
+    add(cluster, "n4")
+    three = dict.fromkeys(["n1", "n2", "n3"], "votes")
+    assert standings(shown(cluster, "n1")) == three | {"n4": "spare"}
+    add(cluster, "n5")
+    cluster.run(1_000)
+    assert standings(shown(cluster, "n1")) == three | {"n4": "joins", "n5": "joins"}
+    assert shown(cluster, "n1")["may_lose"] == 1
+    cluster.run_until(lambda: len(voters(cluster)) == 5, READY_MS + 8_000, "five vote")
+    status = shown(cluster, cluster.elect())
+    assert standings(status) == dict.fromkeys(["n1", "n2", "n3", "n4", "n5"], "votes")
+    assert status["may_lose"] == 2
+    Talk(cluster, "n5").submit(100)
+    for gone in ("n1", "n2"):
+        change(cluster, "remove", gone)
+        cluster.run_until(lambda gone=gone: voters(cluster) and gone not in voters(cluster), 5_000, f"{gone} is gone")  # type: ignore[misc]
+        cluster.run(1_000)
+        assert cluster.broker(gone).routing.is_removed
+        cluster.kill(gone)
+        del cluster.hosts[gone]
+    assert voters(cluster) == ("n3", "n4", "n5")
+    Talk(cluster, cluster.elect()).submit(101)
+    equal_at_the_end(cluster)
+
+
+def test_who_was_down_follows_a_leader_that_was_added_meanwhile() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    add(cluster, "n4")
+    cluster.run(1_000)
+    cluster.kill("n4")
+    add(cluster, "n5", "n6")
+    cluster.run_until(lambda: len(voters(cluster)) == 5, 3 * READY_MS, "five vote")
+    cluster.run(500)
+    change(cluster, "transfer", "n5", to="n5")
+    cluster.run_until(lambda: cluster.leader() == "n5", 3_000, "n5 leads")
+    cluster.start("n4")
+    cluster.run_until(lambda: "n5" in cluster.broker("n4").node.voting.members, 5_000, "n4 has the list")
+    Talk(cluster, "n4").submit(1)
+    equal_at_the_end(cluster)
+
+
+def test_a_removal_that_was_never_committed_does_not_keep_a_node_from_its_leader() -> None:
+    """Where the log has no addresses: nobody was ever added."""
+    cluster = SimCluster(1, size=5)
+    cluster.start_all()
+    old = cluster.elect()
+    gone = cluster.followers()[0]
+    cluster.run(1_000)
+    cluster.streams.isolate(old, cluster.hosts)
+    node = cluster.broker(old).node
+    node.change_voters([voter for voter in node.voting.voters if voter != gone])
+    cluster.run(2 * TELL_MS)
+    assert gone not in node.voting.members
+    if cluster.elect_among(old) != gone:
+        Talk(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
+    cluster.run_until(lambda: cluster.leader() == gone, 3_000, "it leads")
+    cluster.streams.heal()
+    cluster.run_until(lambda: gone in node.voting.members, 15_000, "the list is cut away")
+    equal_at_the_end(cluster)
+
+
+def test_a_node_without_a_vote_is_not_to_lead() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
+    for is_added in (False, True):
+        if is_added:
+            cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "the next leader knows it, too")
+            change(cluster, "add", "n4")
+            cluster.run(2_000)
+        old = cluster.elect_among()
+        assert cluster.broker(old).leadership.hand_over.begin("it stops")
+        cluster.run_until(lambda old=old: cluster.leader() not in (None, old), 150, "another leader")  # type: ignore[misc]
+
+
+def test_the_disk_of_a_node_without_a_vote_refuses_nothing() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, follower, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    cluster.run(2_000)
+    leadership = cluster.broker(leader).leadership
+    for full in (follower, "n4"):
+        leadership.disk_watch.reported(full, True)
+        assert not leadership.is_full()
+
+
+def test_metrics_tell_of_the_cluster_while_a_node_waits() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader = cluster.elect()
+    cluster.run(6_000)  # the others have said how they are
+    assert cluster.broker(leader).status.latest() is not None
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
+    assert cluster.broker(leader).status.latest() is not None
+
+
+def test_who_was_removed_learns_it_though_no_leader_says_so() -> None:
+    """Whoever led may have died before it could. Then it is heard no more."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    add(cluster, "n4")
+    cluster.run(1_000)
+    cluster.broker("n4").node.voting.was_removed = lambda _index: None  # type: ignore[method-assign]
+    change(cluster, "remove", "n4")
+    cluster.run(TELL_MS + 1_000)
+    assert cluster.broker("n4").routing.is_removed
+    assert cluster.hosts["n4"].reachable == []
+
+
+def test_what_cannot_be_done_is_refused_in_words() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    with pytest.raises(InvalidRequest, match=r"no node has heard of n4: start its broker"):
+        change(cluster, "add", "n4")
+    with pytest.raises(InvalidRequest, match=r"cannot remove n2: .* at least 3"):
+        change(cluster, "remove", "n2")
+    with pytest.raises(InvalidRequest, match=r"cannot remove n9: .* n1, n2 and n3"):
+        change(cluster, "plan", "", remove=["n9"])
+
+
+def test_the_opposite_comes_after_what_is_not_written_yet() -> None:
+    """Else it finds nothing to take back, says that this is done, and the first change follows."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
+    broker = cluster.broker(cluster.elect_among())
+    adding, voting = broker.leadership.adding, broker.node.voting
+    adding.add("n4", lambda _answer: None)
+    with pytest.raises(Backpressure):
+        adding.remove("n4")
+    cluster.run_until(lambda: "n4" in voting.members, 1_000, "n4 is added")
+    cluster.run(100)
+    adding.remove("n4")
+    with pytest.raises(Backpressure):
+        adding.add("n4", lambda _answer: None)
+    cluster.run_until(lambda: "n4" not in voting.members, 1_000, "n4 is gone")
+
+
+def test_a_voter_stays_when_the_only_spare_is_down() -> None:
+    """Three would become two."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    add(cluster, "n4")
+    cluster.run(2_000)
+    cluster.kill("n4")
+    gone = min({"n1", "n2"} - {cluster.elect()})
+    cluster.run_until(lambda: cluster.broker(cluster.elect()).node.is_away("n4"), 15_000, "n4 is silent")
+    refusal = f"{gone} cannot be removed now: n4 would vote instead, and cannot be reached"
+    with pytest.raises(InvalidRequest, match=refusal):
+        change(cluster, "remove", gone)
+    with pytest.raises(InvalidRequest, match=refusal):
+        change(cluster, "plan", "", remove=[gone])
+    cluster.start("n4")
+    cluster.run(2_000)
+    change(cluster, "remove", gone)
+    cluster.run_until(lambda: "n4" in voters(cluster) and gone not in voters(cluster), 2 * READY_MS, "n4 votes")
+
+
+def test_who_is_added_tells_older_copies_of_the_others_from_then_on() -> None:
+    """They told it their marks while it waited."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    copy = cluster.hosts["n1"].disk.clone()
+    cluster.kill("n1")
+    cluster.start("n1")
+    add(cluster, "n4")
+    cluster.run(2_000)
+    new = cluster.hosts["n4"].identity
+    assert new is not None
+    assert new.is_formed
+    old = Identity(copy, SeededRandom(1), node_id="n1", peers=["n2", "n3"], has_journal=True)
+    assert "runs on an older copy of its data directory" in str(new.judge(old.ident()))
+
+
+def test_of_eight_that_join_by_themselves_seven_vote() -> None:
+    """Their files name the first three alone, and any may lead."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    for number in range(4, 9):
+        cluster.arrive(f"n{number}", "n1", "n2", "n3")
+        cluster.start(f"n{number}")
+        if number == 5:
+            cluster.run_until(lambda: len(voters(cluster)) == 5, 2 * READY_MS, "five vote")
+            change(cluster, "transfer", "", to="n5")
+            cluster.run_until(lambda: cluster.leader() == "n5", 3_000, "a node leads that no file names")
+    cluster.run_until(lambda: len(voters(cluster)) == 7, 3 * READY_MS, "seven vote")
+    cluster.run(READY_MS)
+    assert len(voters(cluster)) == 7
+    assert len(cluster.broker("n5").node.voting.members) == 8
+
+
+def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
+    """A slip of the pen harms nobody, also where one node votes alone."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.streams.addresses["n4"] = "127.0.0.1:1"
+    cluster.run(3_000)
+    with pytest.raises(InvalidRequest, match=r"n4 says that it listens at 127\.0\.0\.1:8004, and n\d cannot reach it"):
+        change(cluster, "add", "n4")
+    assert cluster.broker("n1").node.voting.members == ["n1", "n2", "n3"]
+
+
+def test_an_image_from_before_one_became_three_is_refused() -> None:
+    """It would lead alone, beside the others. It may be a few seconds old."""
+    cluster = SimCluster(1, size=1)
+    alone = cluster.hosts["n1"]
+    cluster.start("n1")
+    cluster.elect()
+    cluster.kill("n1")
+    new = [cluster.arrive(name, "n1", "n2", "n3") for name in ("n2", "n3")]
+    alone.configure(*new[0].config.cluster.peers)
+    for name in cluster.hosts:
+        cluster.start(name)
+    cluster.run_until(lambda: newcomers(cluster) == ["n2", "n3"], 5_000, "they wait")
+    for name in ("n2", "n3"):
+        change(cluster, "add", name)
+    cluster.run(READY_MS - 1_000)
+    image = alone.disk.clone()
+    cluster.run_until(lambda: len(voters(cluster)) == 3, 2 * READY_MS, "three vote")
+    cluster.run(1_000)
+    old = Identity(image, SeededRandom(1), node_id="n1", peers=["n2", "n3"], has_journal=True)
+    for host in new:
+        assert host.identity is not None
+        assert "runs on an older copy of its data directory" in str(host.identity.judge(old.ident()))
+
+
+def test_one_that_votes_alone_outlives_a_mistyped_address() -> None:
+    """With a majority of two it would never lead again."""
+    cluster = SimCluster(1, size=1)
+    alone = cluster.hosts["n1"]
+    cluster.start("n1")
+    Talk(cluster, cluster.elect()).submit(1)
+    cluster.kill("n1")
+    new = cluster.arrive("n2", "n1", "n2", "n3")
+    alone.configure(*new.config.cluster.peers)
+    for name in cluster.hosts:
+        cluster.start(name)
+    cluster.streams.addresses["n2"] = "127.0.0.1:1"
+    cluster.run(3_000)
+    with pytest.raises(InvalidRequest, match=r"n2 says that it listens at 127\.0\.0\.1:8002, and n1 cannot reach it"):
+        change(cluster, "add", "n2")
+    for name in cluster.hosts:
+        cluster.kill(name)
+    cluster.start("n1")
+    Talk(cluster, cluster.elect()).submit(2)
+    assert voters(cluster) == ("n1",)
+
+
+def test_who_cannot_be_reached_by_another_member_stays_outside_as_long_as_that_is_there() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, other, _ = leader_and_followers(cluster)
+    cluster.streams.cut(other, "n4")
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run(8_000)
+    with pytest.raises(InvalidRequest, match=rf"and {other} cannot reach it there: no connection in time"):
+        change(cluster, "add", "n4")
+    (new,) = next(node for node in shown(cluster, leader)["nodes"] if node["id"] == leader)["newcomers"]
+    assert (new["reachable"], new["reason"]) == (False, f"no connection in time (from {other})")
+    cluster.kill(other)
+    cluster.run(1_000)
+    change(cluster, "add", "n4")
+
+
+def test_who_was_just_added_hinders_nobody() -> None:
+    """It has neither dialed the next one yet, nor said what it can read."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader = cluster.elect()
+    cluster.streams.cut("n4", "n5")
+    for name in ("n4", "n5"):
+        cluster.arrive(name)
+        cluster.start(name)
+    cluster.run_until(lambda: newcomers(cluster) == ["n4", "n5"], 5_000, "both wait")
+    change(cluster, "add", "n4")
+    formats = cluster.broker(leader).others.formats
+    formats.open, formats._in_state = FORMAT_OF_SILENT, lambda: FORMAT_OF_SILENT  # nothing new was used before
+    formats.connected("n4", True)
+    formats.connected("n4", False)
+    change(cluster, "add", "n5")
+    assert cluster.broker(leader).node.voting.members == ["n1", "n2", "n3", "n4", "n5"]
+
+
+def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
+    """It may be of a version that cannot read the new list: then it stops there, if it ever comes back."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, dead, _ = leader_and_followers(cluster)
+    cluster.kill(dead)
+    formats = cluster.broker(leader).others.formats
+    formats.open, formats._in_state = FORMAT_OF_SILENT, lambda: FORMAT_OF_SILENT  # nothing new was used before
+    formats._newest.pop(dead)  # this leader never saw it
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
+    with pytest.raises(Unsupported, match=f"start {dead}, which cannot be reached"):
+        change(cluster, "add", "n4")
+    cluster.run(READY_MS)
+    change(cluster, "add", "n4")
+    change(cluster, "remove", dead)
+    cluster.run_until(lambda: "n4" in voters(cluster) and dead not in voters(cluster), 3 * READY_MS, "n4 votes")
+
+
+def test_a_member_of_an_older_version_hinders_nobody() -> None:
+    """It passes over what it is asked."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    _, older, _ = leader_and_followers(cluster)
+    cluster.broker(older).leadership.adding.waiting_room.received = lambda *_: None  # type: ignore[method-assign]
+    add(cluster, "n4")
+
+
+def test_the_power_fails_at_each_step_of_coming_in() -> None:
+    for step in range(1, 16):  # then it has its log
+        cluster = SimCluster(step)
+        cluster.start_all()
+        cluster.elect()
+        new = cluster.arrive("n4")
+        cluster.start("n4")
+        cluster.run_until(lambda cluster=cluster: newcomers(cluster) == ["n4"], 5_000, "n4 waits")  # type: ignore[misc]
+        new.disk.stop_at(new.disk.steps + step)
+        change(cluster, "add", "n4")
+        cluster.run(500)
+        new.disk.stop_at(None)
+        if not new.is_up:
+            cluster.start("n4")
+        cluster.run_until(lambda new=new: len(new.reachable) == 3 and new.broker is not None, 5_000, f"step {step}")  # type: ignore[misc]
+
+
+def test_a_wrong_clock_moves_nothing_when_a_node_is_added() -> None:
+    """The first such list has the addresses of all."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
+    leader = cluster.elect_among()
+    cluster.hosts[leader].clock.jump_wall_ms(3_600_000)
+    talk, broker = Talk(cluster, leader), cluster.broker(leader)
+    broker.leadership.adding.add("n4", lambda _answer: None)
+    cluster.run_until(lambda: "n4" in broker.node.voting.members, 1_000, "the log says so")
+    talk.submit(1)
+    assert cluster.log_time_ms() < cluster.true_wall_ms + 1_000
+    cluster.run(1_000)
+    assert "n4" not in broker.node.clock_offsets_ms, "only voters count"
+
+
+def test_a_mistyped_name_is_told_with_those_that_wait() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    cluster.arrive("n4")
+    cluster.start("n4")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
+    with pytest.raises(InvalidRequest, match=r"no node has heard of m4 \(n4 waits to be added\): start its broker"):
+        change(cluster, "add", "m4")
+
+
+def test_who_says_the_address_of_another_node_stays_outside() -> None:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    host, other = cluster.arrive("n4", "n1", "n3", "n4"), cluster.hosts["n2"].config.entry
+    host.configure(PeerEntry("n4", host.config.entry.peer, other.client))
+    cluster.start("n4")
+    cluster.run(2_000)
+    with pytest.raises(
+        InvalidRequest, match=rf"n4 says that it listens at {other.client}, .* of n2: correct its cluster\.peers"
+    ):
+        change(cluster, "add", "n4")
+
+
+@pytest.mark.parametrize("is_founder", [False, True])
+def test_who_was_removed_puts_its_files_aside_and_can_be_added_again(is_founder: bool) -> None:
+    """With its old directory; by itself it never comes back."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    cluster.arrive("n4", "n1", "n2", "n3")
+    cluster.start("n4")
+    cluster.run_until(lambda: "n4" in cluster.broker(cluster.elect()).node.voting.members, 5_000, "n4 has joined")
+    leader = cluster.elect()
+    gone = min({"n1", "n2"} - {leader}) if is_founder else "n4"
+    cluster.kill(gone)
+    change(cluster, "remove", gone)
+    cluster.run_until(lambda: gone not in cluster.broker(leader).node.voting.members, 3 * READY_MS, "it is gone")
+    cluster.run(1_000)
+    cluster.start(gone)
+    host = cluster.hosts[gone]
+    cluster.run(1_000)
+    assert host.peers is not None
+    assert host.identity is not None
+    assert removed_text(gone) in host.peers.refusals
+    cluster_id = host.identity.cluster_id
+    cluster.kill(gone)
+    rebuild.begin(host.disk, SeededRandom(2), gone, cluster_id)
+    host.store = MemoryStore(host.disk.step, host.clock)
+    cluster.start(gone)
+    cluster.run_until(lambda: newcomers(cluster) == [gone], 5_000, "it waits")
+    cluster.run(2_000)
+    assert newcomers(cluster) == [gone]
+    change(cluster, "add", gone)
+    Talk(cluster, cluster.elect_among()).submit(1)
+    cluster.run_until(lambda: len(voters(cluster)) == 3, 3 * READY_MS, "three vote")
+    equal_at_the_end(cluster)
+
+
+def test_a_member_that_comes_with_an_empty_disk_is_added_under_its_old_name() -> None:
+    """By a person: perhaps the disk is only not mounted."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, lost, _ = leader_and_followers(cluster)
+    Talk(cluster, leader).submit(1)
+    host = cluster.hosts[lost]
+    cluster.kill(lost)
+    host.disk = SimDisk()
+    host.store = MemoryStore(host.disk.step, host.clock)
+    cluster.start(lost)
+    cluster.run(2_000)
+    assert Talk(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == [lost]
+    assert host.broker is None
+    change(cluster, "add", lost)
+    cluster.run_until(lambda: host.broker is not None and len(voters(cluster)) == 3, 5_000, "it votes again")
+    assert Talk(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == []
+    equal_at_the_end(cluster)
+
+
+@pytest.mark.parametrize("old", ["cluster.peers", "raft/members"])
+def test_an_old_list_of_members_brings_nobody_back(old: str) -> None:
+    """The log is newer: who was removed stays outside, and who got a vote keeps it."""
+    cluster = SimCluster(1)
+    cluster.start_all()
+    leader, gone, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    cluster.run(1_000)
+    disk = cluster.hosts["n4"].disk
+    before = disk.open(PATH).read(0, limits.MIB)
+    change(cluster, "remove", gone)
+    cluster.run_until(
+        lambda: "n4" in voters(cluster) and gone not in voters(cluster), 3 * READY_MS, "n4 took its place"
+    )
+    cluster.run(1_000)  # that is committed
+    wanted = dict(cluster.broker(leader).node.voting.admitted)
+    for name in cluster.hosts:
+        cluster.kill(name)
+    if old == "raft/members":
+        file = disk.open(PATH)
+        file.truncate(0)
+        file.append(before)
+        file.sync()
+    for name in cluster.hosts:  # all of their files name the one that is gone
+        cluster.start(name)
+    cluster.run(3_000)
+    assert voters(cluster) == tuple(sorted(wanted))
+    assert cluster.broker("n4").node.voting.admitted == wanted
+    assert gone not in cluster.hosts["n4"].reachable

@@ -1,0 +1,60 @@
+"""Schedules in a cluster of three whole brokers: each time runs once, over ten changes
+of leader and clocks that are set back."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end
+from tests.unit.broker.rig import blank
+from tq.model.enums import CRON_TIME_HEADER
+from tq.protocol import messages as m
+from tq.sim.cluster import SimCluster
+from tq.statemachine.schedules import crons
+from tq.statemachine.views import queries
+
+pytestmark = pytest.mark.usefixtures("quiet")
+PERIOD_MS = 1_000
+SECONDS = 3
+
+
+def times(cluster: SimCluster) -> list[int]:
+    """For which times there are tasks, in the order in which they were submitted."""
+    leader = cluster.leader()
+    assert leader is not None
+    txn = cluster.broker(leader).txn
+    tasks, cursor = queries.list_tasks(txn, {}, 1_000, None, oldest_first=True)
+    assert cursor is None
+    ids = [task["id"] for task in tasks]
+    return [int(queries.get_task(txn, id, queries.PART_PAYLOAD)["headers"][CRON_TIME_HEADER]) for id in ids]
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_each_time_runs_once_over_ten_changes_of_leader(seed: int) -> None:
+    cluster = SimCluster(seed)
+    cluster.start_all()
+    cluster.elect()
+    cluster.run(200)  # until the nodes have told each other what they know
+    talk = Talk(cluster, cluster.elect())
+    plan = {"expression": "@every 1s", "task": blank(), "overlap": "allow"}
+    talk.call(m.SetCron, b"operation-------", "beat", "set", {"plan": plan})
+    for turn in range(10):
+        cluster.run(SECONDS * PERIOD_MS + 137 * turn)
+        leader = cluster.elect()
+        for host in cluster.hosts.values():  # all clocks are set back, and stay so
+            if turn % 3 == 0:
+                host.clock.jump_wall_ms(-700)
+        if turn % 2:
+            cluster.lose_power(leader)
+        else:
+            cluster.kill(leader)
+        cluster.elect()
+        cluster.start(leader)
+    cluster.run(SECONDS * PERIOD_MS)
+    equal_at_the_end(cluster)
+    found = times(cluster)
+    assert len(found) >= 10 * SECONDS // 2
+    assert found == list(range(found[0], found[-1] + 1, PERIOD_MS)), "a time was left out, or ran twice"
+    one = crons.find(cluster.broker(cluster.elect()).txn, "beat")
+    assert one is not None
+    assert (one.runs, one.missed) == (len(found), 0)

@@ -1,0 +1,75 @@
+"""Groups of three whole brokers whose leader dies in the middle: no end of a member is lost, and none counts twice."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers, started
+from tests.unit.broker.rig import complete, task, task_id
+from tq.errors import BrokerUnavailable
+from tq.protocol import messages as m
+from tq.sim.checkers.groups import check_groups
+from tq.sim.cluster import SimCluster
+
+GROUP = b"g" * 16
+TOTAL = 9_999
+
+
+def members(talk: Talk) -> dict[str, int]:
+    found: dict[str, int] = talk.call(m.GetTask, GROUP, linearizable=True).task["members"]
+    return found
+
+
+def counted(cluster: SimCluster) -> None:
+    equal_at_the_end(cluster)
+    assert not list(check_groups(next(iter(cluster.hosts.values())).broker.txn))
+
+
+@pytest.mark.parametrize("told_ms", [0, 1, 3, 20], ids=lambda ms: f"dies after {ms} ms")
+def test_who_waits_for_all_is_told_once_whoever_leads(told_ms: int) -> None:
+    cluster = started()
+    leader, near, _ = leader_and_followers(cluster)
+    talk = Talk(cluster, near)
+    tasks = [task(number) for number in range(40)]
+    waits = task(TOTAL, depends_on=((GROUP, 0),))
+    fan_out = ([*tasks, waits], True, [[GROUP, "all", None, [task_id(number) for number in range(40)], []]])
+    talk.call(m.SubmitTask, *fan_out)
+    session = talk.register()
+    grants = talk.claim(session, n=50)
+    assert len(grants) == 40
+    talk.report(session, *[complete(grant) for grant in grants[:20]])
+    rid = talk.ask(m.TaskResult, session, [complete(grant) for grant in grants[10:]])
+    cluster.run(told_ms)
+    cluster.kill(leader)
+    cluster.elect()
+    try:
+        talk.answer(rid)
+    except BrokerUnavailable:
+        pass  # whether it was done is unknown
+    talk.report(session, *[complete(grant) for grant in grants])
+    assert (members(talk)["completed"], members(talk)["total"]) == (40, 40)
+    (grant,) = talk.claim(session, 2, 9)
+    assert talk.report(session, complete(grant)) == [0]
+    assert talk.state(TOTAL) == "completed"
+    talk.call(m.SubmitTask, *fan_out)  # sent again, it is the same
+    assert talk.claim(session, 3, 9) == []
+    cluster.start(leader)
+    counted(cluster)
+
+
+def test_what_is_done_to_all_goes_on_at_the_next_leader() -> None:
+    cluster = started()
+    leader, near, _ = leader_and_followers(cluster)
+    talk = Talk(cluster, near)
+    for first in range(0, 3_000, 1_000):
+        numbers = range(first, first + 1_000)
+        group = [GROUP, "many", 60_000, [task_id(number) for number in numbers], []]
+        talk.call(m.SubmitTask, [task(number) for number in numbers], True, [group])
+    talk.call(m.CancelTask, [GROUP], 0)
+    cluster.kill(leader)
+    cluster.elect()
+    assert 0 < members(talk)["cancelled"] < 3_000, "some are left for the next leader"
+    cluster.run_until(lambda: members(talk)["cancelled"] == 3_000, 5_000, "all are cancelled")
+    assert talk.call(m.GetTask, GROUP).task["state"] == "cancelled"
+    cluster.start(leader)
+    counted(cluster)

@@ -1,0 +1,184 @@
+"""Keys in a cluster of three whole brokers: any node lets in who has one, the
+leader judges, and nobody outlives his key."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import attrs
+import pytest
+
+from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
+from tests.unit.broker.rig import task, task_id
+from tq import config
+from tq.auth import api_keys
+from tq.auth.api_keys import ApiKey
+from tq.errors import BrokerUnavailable, PermissionDenied, SessionLost, Unauthenticated
+from tq.protocol import messages as m
+from tq.sim.cluster import SimCluster
+from tq.sim.random import SeededRandom
+
+pytestmark = pytest.mark.usefixtures("quiet")
+ADMIN = api_keys.new(SeededRandom(99))
+
+
+class Guest(Talk):
+    """A client that shows a key."""
+
+    def __init__(self, cluster: SimCluster, node: str, key: ApiKey | str | None) -> None:
+        self.cluster = cluster
+        self.last_index = 0
+        self.client = cluster.hosts[node].connect()
+        self.call(m.Hello, 1, 1, "guest", [], None if key is None else ["key", getattr(key, "text", key)])
+
+    def make_key(self, name: str, *permissions: str, **more: Any) -> ApiKey:
+        key = api_keys.new(self.cluster.random)
+        asked = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": list(permissions), **more}
+        self.call(m.Keys, "create", asked)
+        return key
+
+
+def guarded(seed: int = 1, required: Literal["true", "false"] = "true") -> SimCluster:
+    cluster = SimCluster(seed)
+    for host in cluster.hosts.values():
+        host.config = attrs.evolve(host.config, auth=config.AuthSection(required=required))
+        host.admin_keys = (ADMIN,)
+    cluster.start_all()
+    cluster.elect()
+    cluster.run(100)  # until the nodes have told each other what they know
+    return cluster
+
+
+def test_a_key_is_good_at_every_node_at_once() -> None:
+    cluster = guarded()
+    _leader, near, other = leader_and_followers(cluster)
+    admin = Guest(cluster, near, ADMIN)
+    for number in range(5):
+        key = admin.make_key(f"ci{number}", "submit")
+        for name in cluster.hosts:
+            assert Guest(cluster, name, key).submit(number).items
+    with pytest.raises(Unauthenticated):
+        Guest(cluster, other, api_keys.new(cluster.random))
+    with pytest.raises(Unauthenticated):
+        Guest(cluster, other, None)
+    equal_at_the_end(cluster)
+
+
+def test_a_login_is_good_at_every_node_also_without_a_leader() -> None:
+    cluster = guarded()
+    leader, near, other = leader_and_followers(cluster)
+    key = Guest(cluster, near, ADMIN).make_key("ci", "submit", "read")
+    login = Guest(cluster, near, key).call(m.LogIn).login
+    cluster.settle()
+    for name in (leader, other):
+        assert Guest(cluster, name, login).call(m.WhoAmI).name == "ci"
+    cluster.streams.cut(leader, other)
+    cluster.streams.cut(near, other)
+    cluster.run(5_000)
+    assert Guest(cluster, other, login).call(m.WhoAmI).name == "ci"
+
+
+def test_the_leader_judges_by_its_own_state() -> None:
+    """The node between has not applied that the key was revoked; nothing is written through it all the same."""
+    cluster = guarded()
+    leader, near, other = leader_and_followers(cluster)
+    admin = Guest(cluster, leader, ADMIN)
+    key = admin.make_key("ci", "submit", "read")
+    client = Guest(cluster, near, key)
+    client.submit(1)
+    cluster.streams.cut(leader, near)
+    admin.call(m.Keys, "revoke", {"key": "ci"})
+    with pytest.raises((BrokerUnavailable, Unauthenticated)):
+        client.answer(client.ask(m.SubmitTask, [task(2)]), 10_000)
+    cluster.streams.heal()
+    cluster.settle()
+    assert isinstance(client.client.fatal, Unauthenticated)
+    with pytest.raises(Unauthenticated):
+        Guest(cluster, other, key)
+    listed = Guest(cluster, near, ADMIN).call(m.ListTasks, {}).tasks
+    assert [row["id"] for row in listed] == [task_id(1)]
+
+
+def test_who_is_parted_with_does_not_come_back_as_somebody_without_a_key() -> None:
+    """Where none is asked for, that would be somebody who may do everything."""
+    cluster = guarded(required="false")
+    leader, near, _other = leader_and_followers(cluster)
+    admin = Guest(cluster, leader, None)
+    client = Guest(cluster, near, admin.make_key("ci", "submit"))
+    client.submit(1)
+    cluster.streams.cut(leader, near)
+    admin.call(m.Keys, "revoke", {"key": "ci"})
+    for number in range(2, 6):
+        client.ask(m.SubmitTask, [task(number)])
+        cluster.run(20)
+    cluster.streams.heal()
+    cluster.settle()
+    assert [row["id"] for row in admin.call(m.ListTasks, {}).tasks] == [task_id(1)]
+
+
+def test_what_the_key_may_not_do_is_refused_through_any_node() -> None:
+    cluster = guarded()
+    leader, near, _other = leader_and_followers(cluster)
+    key = Guest(cluster, near, ADMIN).make_key("ci", "submit")
+    for name in (leader, near):
+        client = Guest(cluster, name, key)
+        with pytest.raises(PermissionDenied):
+            client.call(m.ChangeCluster, "transfer", {})
+        with pytest.raises(PermissionDenied):
+            client.call(m.ListTasks, {}, linearizable=True)
+
+
+def test_without_a_leader_only_the_file_lets_anybody_in_whom_the_node_does_not_know() -> None:
+    cluster = guarded()
+    leader, near, other = leader_and_followers(cluster)
+    key = Guest(cluster, leader, ADMIN).make_key("ci", "submit", "read")
+    cluster.settle()
+    cluster.kill(leader)
+    cluster.kill(other)
+    cluster.run(3_000)
+    assert Guest(cluster, near, key).call(m.ListTasks, {}).tasks == []
+    assert Guest(cluster, near, ADMIN).call(m.Queues).queues == []
+    with pytest.raises(BrokerUnavailable, match="cannot ask the leader"):
+        Guest(cluster, near, api_keys.new(cluster.random))
+
+
+def test_a_worker_at_another_node_loses_its_session_with_its_key() -> None:
+    cluster = guarded()
+    leader, near, other = leader_and_followers(cluster)
+    admin = Guest(cluster, other, ADMIN)
+    worker = Guest(cluster, near, admin.make_key("w", "work"))
+    thief = Guest(cluster, leader, admin.make_key("x", "work"))
+    session = worker.register()
+    admin.submit(1)
+    assert worker.claim(session)
+    with pytest.raises(SessionLost):
+        thief.claim(session, 2)
+    admin.call(m.Keys, "revoke", {"key": "w"})
+    cluster.run(300)
+    assert isinstance(worker.client.fatal, Unauthenticated)
+    shown = admin.call(m.GetTask, task_id(1), linearizable=True).task
+    assert (shown["state"], shown["attempt"], shown["crashes"]) == ("pending", 0, 0)
+
+
+def test_who_changed_what_is_known_by_name_and_address_through_any_node() -> None:
+    cluster = guarded()
+    leader, near, other = leader_and_followers(cluster)
+    admin = Guest(cluster, near, ADMIN)
+    ana = Guest(cluster, other, admin.make_key("ana", "operate"))
+    ana.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "x")
+    rows = Guest(cluster, leader, ADMIN).call(m.Audit).rows
+    assert [(row["by"], row["what"], row["address"]) for row in rows] == [
+        ("ana", "queue.set", f"client at {other}"),
+        ("file-admin", "key.create", f"client at {near}"),
+    ]
+
+
+def test_that_another_node_leads_is_written_down_by_the_one_that_goes() -> None:
+    cluster = guarded()
+    leader, near, other = leader_and_followers(cluster)
+    admin = Guest(cluster, other, ADMIN)
+    admin.make_key("ci", "submit")
+    assert admin.call(m.ChangeCluster, "transfer", {"from": leader, "to": near}).answer["to"] == near
+    cluster.run_until(lambda: cluster.leader() == near, 5_000, "the other one leads")
+    (row, _created) = Guest(cluster, near, ADMIN).call(m.Audit).rows
+    assert (row["by"], row["what"], row["facts"]) == ("file-admin", "cluster.transfer", {"to": near})

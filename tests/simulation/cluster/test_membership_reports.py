@@ -1,0 +1,108 @@
+"""The leader bases `tq cluster add` and `tq cluster remove` on the current state of the nodes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.simulation.cluster.test_broker_membership import READY_MS, add, change, newcomers, shown
+from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
+from tq.config import PeerEntry
+from tq.errors import InvalidRequest
+from tq.protocol import messages as m
+from tq.raft.log import checksummed_file
+from tq.raft.membership import bootstrap
+from tq.raft.transport.rejected_peers import EXPIRY_MS
+from tq.sim.cluster import SimCluster
+from tq.sim.disk import SimDisk
+from tq.store.memory import MemoryStore
+
+
+@pytest.fixture
+def cluster() -> SimCluster:
+    cluster = SimCluster(1)
+    cluster.start_all()
+    cluster.elect()
+    return cluster
+
+
+def plan(cluster: SimCluster, **changes: list[str]) -> Any:
+    return Talk(cluster, cluster.elect_among()).call(m.ChangeCluster, "plan", changes).answer
+
+
+def refused_kinds(cluster: SimCluster, name: str) -> set[str | None]:
+    nodes = shown(cluster, cluster.elect_among())["nodes"]
+    return {node["peers"].get(name, {}).get("refused_kind") for node in nodes if node["reachable"]}
+
+
+def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimCluster) -> None:
+    leader, name, _ = leader_and_followers(cluster)
+    Talk(cluster, leader).submit(1)
+    host = cluster.hosts[name]
+    cluster.kill(name)
+    good = host.disk, host.store
+    host.disk = SimDisk()
+    host.store = MemoryStore(host.disk.step, host.clock)
+    cluster.start(name)
+    for _ in range(3 * EXPIRY_MS // 500):
+        cluster.run(500)
+        assert plan(cluster, add=[name])["replaced"] == [name]
+    assert refused_kinds(cluster, name) == {"empty"}
+
+    cluster.kill(name)
+    cluster.run(EXPIRY_MS)
+    assert refused_kinds(cluster, name) == {None}
+    assert plan(cluster, add=[name])["replaced"] == []
+    change(cluster, "add", name)
+    host.disk, host.store = good
+    cluster.start(name)
+    equal_at_the_end(cluster)
+
+
+def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None:
+    host = cluster.arrive("n4", "n1", "n2", "n4")
+    foreign = bootstrap.Record("n4", bytes(16), b"o" * 16, dict.fromkeys(["n1", "n2", "n4"], bytes(16)))
+    checksummed_file.replace(host.disk, bootstrap.FILE_NAME, foreign.encode())
+    cluster.start("n4")
+    cluster.run(1_000)
+    reason = cluster.broker(cluster.elect_among()).status.peer_statistics()["n4"]["refused"]
+    with pytest.raises(InvalidRequest) as rejected:
+        plan(cluster, add=["n4"])
+    assert reason in rejected.value.message
+    cluster.kill("n4")
+    cluster.run(EXPIRY_MS)
+    assert refused_kinds(cluster, "n4") == {None}
+    with pytest.raises(InvalidRequest) as rejected:
+        plan(cluster, add=["n4"])
+    assert reason in rejected.value.message
+
+
+def test_two_new_nodes_with_one_address_are_rejected_before_either_is_added(cluster: SimCluster) -> None:
+    first, second = cluster.arrive("n4", "n1", "n2", "n4"), cluster.arrive("n5", "n1", "n2", "n5")
+    second.configure(PeerEntry("n5", second.config.entry.peer, first.config.entry.client))
+    cluster.start("n4")
+    cluster.start("n5")
+    cluster.run_until(lambda: newcomers(cluster) == ["n4", "n5"], 5_000, "both wait")
+    with pytest.raises(InvalidRequest, match=first.config.entry.client):
+        plan(cluster, add=["n4", "n5"])
+
+
+@pytest.mark.parametrize("is_founder", [False, True])
+def test_a_removed_node_is_distinguished_from_a_mistyped_name(cluster: SimCluster, is_founder: bool) -> None:
+    leader, follower, _ = leader_and_followers(cluster)
+    add(cluster, "n4")
+    name = follower if is_founder else "n4"
+    cluster.kill(name)
+    change(cluster, "remove", name)
+    cluster.run_until(lambda: name not in cluster.broker(leader).node.voting.members, 3 * READY_MS, "it is removed")
+    cluster.run(2 * READY_MS)
+    others = [other for other in cluster.hosts if other != name]
+    for other in others:
+        cluster.kill(other)
+    for other in others:
+        cluster.start(other)
+    cluster.run(2_000)
+    assert plan(cluster, remove=[name])["removed"] == [name]
+    with pytest.raises(InvalidRequest):
+        plan(cluster, remove=["n9"])

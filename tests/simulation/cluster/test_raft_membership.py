@@ -1,0 +1,324 @@
+"""A group grows, shrinks and is replaced machine by machine, while it works and in trouble."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.cluster.group import SimGroup, StateSource
+from tests.simulation.cluster.weather import Weather
+from tq import limits
+from tq.errors import InvalidRequest
+
+READY_MS = limits.FOLLOWER_READY_MS
+STORY_MS = 3_000
+STORY_READY_MS = 500  # so that members come and go several times in a story
+
+
+def started(size: int = 1, seed: int = 1, **options: object) -> SimGroup:
+    group = SimGroup(seed, size, **options)  # type: ignore[arg-type]
+    group.start_all()
+    group.elect()
+    return group
+
+
+def voters(group: SimGroup) -> tuple[str, ...]:
+    leader = group.leader()
+    return () if leader is None else group.node(leader).voting.voters
+
+
+def reach(group: SimGroup, *wanted: str, within_ms: int = 60_000) -> None:
+    """What an operator does: adds who is new, removes who is to go, and asks again until it is so."""
+    for name in wanted:
+        if name not in group.members:
+            group.arrive(name)
+            group.run_until(lambda name=name: group.admit(name), within_ms, f"{name} admitted")  # type: ignore[misc]
+    for name in list(group.members):
+        if name not in wanted:
+            group.run_until(lambda name=name: group.remove(name), within_ms, f"{name} is gone")  # type: ignore[misc]
+            group.scrap(name)
+    group.run_until(lambda: voters(group) == tuple(sorted(wanted)), within_ms, f"{wanted} vote")
+
+
+def test_one_becomes_three_five_and_three_again_under_load():
+    group = started(segment_bytes=600)
+    for number, size in enumerate((1, 3, 5, 3)):
+        reach(group, *(f"n{member}" for member in range(1, size + 1)))
+        for entry in range(20):
+            group.commit(b"%d %d" % (number, entry))
+    group.finish()
+    assert len(group.members["n3"].applied) >= 80
+
+
+def test_one_and_one_more_stay_one_voter_and_a_follower_that_has_everything():
+    group = started()
+    group.arrive("n2")
+    group.run_until(lambda: group.admit("n2"), 5_000, "admitted")
+    index = group.commit(b"x")
+    group.run_until(lambda: len(group.members["n2"].applied) >= index, 5_000, "n2 has it")
+    group.run(2 * READY_MS)
+    assert voters(group) == ("n1",)
+    group.kill("n2")
+    group.commit(b"without it")
+    group.finish()
+
+
+def test_who_votes_alone_leads_again_though_the_one_that_it_added_never_answers():
+    group = started()
+    group.arrive("n2")
+    group.run_until(lambda: group.admit("n2"), 5_000, "admitted")
+    for name in ("n2", "n1"):
+        group.kill(name)
+    group.start("n1")
+    group.commit(b"alone")
+    assert group.node("n1").voting.members == ["n1", "n2"]
+    group.finish()
+
+
+def test_new_ones_vote_when_both_have_kept_up_for_a_while():
+    group = started(3)
+    for name in ("n4", "n5"):
+        group.arrive(name)
+        group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
+    group.run(READY_MS - 1_000)
+    group.kill("n5")
+    group.run(READY_MS)
+    assert voters(group) == ("n1", "n2", "n3")
+    group.start("n5")
+    group.run(READY_MS - 1_000)
+    assert voters(group) == ("n1", "n2", "n3")
+    group.run(3_000)
+    assert len(voters(group)) == 5
+
+
+def test_all_machines_are_replaced():
+    group = started(3)
+    for old, new in (("n1", "n4"), ("n2", "n5"), ("n3", "n6")):
+        group.commit(b"before " + new.encode())
+        reach(group, *sorted({*group.members, new} - {old}))
+    group.commit(b"after")
+    group.finish()
+    assert sorted(group.members) == ["n4", "n5", "n6"]
+    assert [entry.data for entry in group.members["n5"].applied if entry.data][:1] == [b"before n4"]
+
+
+def test_those_that_are_to_go_vote_until_their_successors_do():
+    group = started(3)
+    stays = group.elect()
+    gone = [name for name in group.members if name != stays]
+    for name in ("n4", "n5"):
+        group.arrive(name)
+        group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
+    for name in gone:
+        group.remove(name)
+        group.run(500)
+    group.run(READY_MS - 2_000)
+    assert voters(group) == ("n1", "n2", "n3")
+    group.run_until(lambda: voters(group) == tuple(sorted([stays, "n4", "n5"])), 2 * READY_MS, "the new ones vote")
+    group.commit(b"x")
+    group.finish()
+
+
+@pytest.mark.parametrize("silent", ["n4", "the one that goes"])
+def test_the_one_that_goes_votes_until_its_successor_does_though_one_of_them_is_slow(silent):
+    group = started(3)
+    gone = next(name for name in group.members if name != group.leader())
+    group.arrive("n4")
+    group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+    group.run(1_000)
+    group.network.isolate(gone if silent != "n4" else silent, group.members)
+    group.run(3_000)
+    group.remove(gone)
+    group.run(3_000)
+    assert voters(group) == ("n1", "n2", "n3")
+    group.network.heal()
+    group.run_until(lambda: "n4" in voters(group), 2 * READY_MS, "the spare votes")
+    group.run_until(lambda: group.remove(gone), 1_000, "removed")
+    assert len(voters(group)) == 3
+
+
+def test_a_name_comes_ten_times_with_a_new_disk_and_its_old_ones_count_no_more():
+    group = started(3)
+    for number in range(10):
+        group.arrive("n4")
+        group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+        if group.old:
+            group.start_old(group.old[-1])
+        group.commit(b"%d" % number)
+        if number % 3 == 0:
+            group.kill("n4")
+            group.start("n4")
+        if number < 9:
+            group.run_until(lambda: group.remove("n4"), 5_000, "removed")
+            group.scrap("n4")
+    assert sum(old.node is not None for old in group.old) >= 8
+    reach(group, "n1", "n2", "n4")
+    group.kill("n2")
+    group.commit(b"by n1 and the last n4")
+    group.finish()
+
+
+def test_a_dead_voter_is_removed_and_the_spare_votes():
+    group = started(3)
+    group.arrive("n4")
+    group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+    group.run(2 * READY_MS)
+    assert voters(group) == ("n1", "n2", "n3")
+    dead = next(name for name in group.members if name not in (group.leader(), "n4"))
+    group.kill(dead)
+    group.run_until(lambda: group.remove(dead), 10_000, "removed")
+    group.scrap(dead)
+    group.run_until(lambda: len(voters(group)) == 3, 2 * READY_MS, "the spare votes")
+    group.commit(b"x")
+    group.finish()
+
+
+def test_of_two_that_are_left_none_goes_before_three_vote():
+    group = started(3)
+    group.arrive("n4")
+    group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+    dead, other = (name for name in ("n1", "n2", "n3") if name != group.leader())
+    group.kill(dead)
+    group.kill("n4")
+    group.run(READY_MS + 500)
+    group.run_until(lambda: group.remove(dead), 5_000, "removed")
+    with pytest.raises(InvalidRequest, match="at least 3 voters"):
+        group.node(group.elect()).remove_member(other)
+
+
+def test_a_voter_that_is_down_does_not_go_when_another_one_has_just_died():
+    """Of the list without it too few would be left, and nobody could take that back."""
+    group = started(3)
+    group.arrive("n4")
+    group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+    goes, dies = (name for name in group.members if name not in (group.leader(), "n4"))
+    group.remove(goes)
+    group.run(100)
+    group.kill("n4")
+    group.kill(goes)
+    group.run(READY_MS - 250)
+    group.kill(dies)
+    group.run(1_000)
+    group.start(goes)
+    group.commit(b"by two of three")
+
+
+def test_a_new_one_that_has_just_died_does_not_vote_when_a_voter_has_died_too():
+    """Of four both that are left would be too few; of three they are enough."""
+    group = started(3)
+    for name in ("n4", "n5"):
+        group.arrive(name)
+        group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
+    group.run(READY_MS - 250)
+    group.kill("n4")
+    group.kill(next(name for name in ("n1", "n2", "n3") if name != group.leader()))
+    group.run(1_000)
+    group.commit(b"by two of three")
+
+
+@pytest.mark.parametrize("gone", ["n2", "n3"])
+def test_one_becomes_three_and_one_of_the_new_ones_dies_at_once(gone):
+    """With two voters in between neither could go on without the other."""
+    group = started()
+    for name in ("n2", "n3"):
+        group.arrive(name)
+        group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
+    group.run_until(lambda: len(group.node("n1").voting.voters) == 3, 3 * READY_MS, "three vote")
+    group.kill(gone)
+    group.commit(b"without it")
+    group.finish()
+
+
+@pytest.mark.parametrize("steps", range(1, 14))
+def test_power_fails_while_one_becomes_three_and_another_dies_for_good(steps):
+    group = started(seed=steps)
+    for name in ("n2", "n3"):
+        group.arrive(name)
+        group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
+    group.run(READY_MS - 1_500)
+    disk = group.members["n1"].disk
+    disk.stop_at(disk.steps + steps)
+    group.run(4_000)
+    disk.stop_at(None)
+    if group.members["n1"].node is None:
+        group.start("n1")
+    group.run_until(lambda: len(voters(group)) == 3, 3 * READY_MS, "three vote")
+    group.kill("n2" if steps % 2 else "n3")
+    group.commit(b"x")
+    group.finish()
+
+
+def test_an_operator_gets_what_he_wants_when_the_trouble_ends():
+    for seed in range(20):
+        grow(seed)
+
+
+def grow(seed: int) -> None:
+    weather = Weather(seed, size=(1, 3, 1, 5)[seed % 4], ready_ms=STORY_READY_MS)
+    try:
+        weather.grow(STORY_MS)
+    except BaseException as error:
+        error.add_note(f"make sim KIND=growth SEED={seed} RUNS=1 plays it again")
+        raise
+
+
+def test_a_list_is_cut_away_while_a_sync_runs():
+    """It counts for nothing any more, though the disk then says that it is there."""
+    group = SimGroup(1, 3)
+    for member in group.members.values():
+        member.sync_ms = (1, 2)
+    group.start_all()
+    old = group.elect()
+    group.commit(b"x")
+    group.arrive("n4")
+    group.members[old].sync_ms = (2_500, 3_000)
+    group.network.isolate(old, group.members)
+    group.admit("n4")
+    group.run(20)
+    assert "n4" in group.node(old).voting.members
+    group.run_until(lambda: group.leader() not in (None, old), 2_000, "another leads")
+    group.network.heal()
+    group.run_until(lambda: "n4" not in group.node(old).voting.members, 5_000, "the list is cut away")
+    group.members[old].sync_ms = (1, 2)
+    group.run(1_000)
+    assert "n4" not in group.node(old).voting.members
+    group.finish()
+
+
+def test_a_spare_comes_and_goes_ten_times_and_its_old_disks_come_back():
+    group = started(3)
+    for _ in range(10):
+        group.arrive("n4")
+        group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
+        group.commit(b"x")
+        group.run_until(lambda: group.remove("n4"), 10_000, "removed")
+        group.scrap("n4")
+        group.start_old(group.old[0])
+        group.run(300)
+        group.commit(b"y")
+        group.stop_old(group.old[0])
+    assert voters(group) == ("n1", "n2", "n3")
+    group.finish()
+
+
+def test_a_snapshot_from_before_a_removal_brings_nobody_back():
+    group = started(5, segment_bytes=600)
+    leader = group.elect()
+    late, gone, *_ = (name for name in group.members if name != leader)
+    group.kill(late)
+    for number in range(20):
+        group.commit(b"%d" % number)
+    for member in group.live():
+        group.checkpoint(member.name, compact=True)
+    group.node(leader).offer_snapshot(StateSource(list(group.members[leader].applied)))
+    group.run_until(lambda: group.remove(gone), 60_000, "removed")
+    group.scrap(gone)
+    group.start(late)
+    group.run_until(lambda: group.installations == 1, 5_000, "the snapshot is there")
+    assert gone in group.node(late).voting.members
+    group.kill(late)
+    group.start_old(group.old[0])
+    group.start(late)
+    group.commit(b"x")
+    group.run(1_000)
+    assert gone not in group.node(late).voting.members
+    group.finish()

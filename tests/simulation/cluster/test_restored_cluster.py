@@ -1,0 +1,193 @@
+"""Another cluster begins with the state of an old one: one node is restored, the others come empty."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pytest
+
+from tests.simulation.cluster.test_cluster_scripts import (  # noqa: F401 - a fixture
+    Talk,
+    _quiet,
+    equal_at_the_end,
+    lose_power_at_every_step,
+    started,
+)
+from tests.simulation.cluster.test_rebuilt_brokers import lose_disk, rebuilt
+from tests.unit.broker.rig import complete, id_of, task, task_id
+from tq.broker.offline import restore as offline_restore
+from tq.model.enums import ReportOutcome
+from tq.protocol import messages as m
+from tq.raft.commit_queue import Entry
+from tq.sim.cluster import START_WALL_MS, SimCluster
+from tq.sim.host import Host
+from tq.sim.random import SeededRandom
+from tq.store.memory import MemoryStore
+
+
+def copied(store: MemoryStore) -> tuple[bytes, int]:
+    """What a backup holds of it, and its index."""
+    copy = store.copy(1_000)
+    pieces = []
+    while piece := copy.read():
+        pieces.append(piece)
+    copy.close()
+    return b"".join(pieces), copy.applied_index
+
+
+def restore(host: Host, state: bytes, index: int) -> int:
+    offline_restore.begin(host.disk, host.random.fork(), host.name)
+    intake = host.store.intake()
+    intake.write(state)
+    intake.finish(index)
+    host.store.adopt(intake)
+    begins = offline_restore.renew(host.store, host.clock.wall_ms())
+    offline_restore.finish(host.disk, host.random.fork(), begins)
+    return begins
+
+
+def backed_up() -> tuple[bytes, int, list[Any]]:
+    """Three tasks: done, running and waiting. With the grants that the old workers hold."""
+    old = started(7)
+    talk = Talk(old, old.elect())
+    talk.submit(1, 2, 3)
+    session = talk.register()
+    grants = talk.claim(session, n=2)
+    assert talk.report(session, complete(grants[0])) == [0]
+    old.run(500)
+    return *copied(old.hosts[old.elect()].store), [session, grants]
+
+
+def restored(size: int = 3, seed: int = 2) -> tuple[SimCluster, list[Any]]:
+    """A cluster whose first node was restored and whose others are empty. With the grants that old workers hold."""
+    state, index, grants = backed_up()
+    cluster = SimCluster(seed, size)
+    begins = restore(cluster.hosts["n1"], state, index)
+    assert begins >= START_WALL_MS * 1000
+    cluster.committed.last_index = begins
+    cluster.committed.entries[1] = Entry(1, 0, b"")  # what each empty log begins with
+    return cluster, grants
+
+
+@pytest.mark.parametrize("size", [1, 3, 5])
+def test_it_goes_on_where_the_backup_was_with_higher_fences(size: int) -> None:
+    cluster, (session, old) = restored(size)
+    cluster.start_all()
+    cluster.elect()
+    cluster.settle()
+    for name in cluster.hosts:
+        talk = Talk(cluster, name)
+        states = [talk.state(number, linearizable=True) for number in (1, 2, 3)]
+        assert states == ["completed", "pending", "pending"]
+    again = {id_of(grant): grant[3] for grant in talk.claim(talk.register(2), n=3)}
+    assert set(again) == {task_id(2), task_id(3)}
+    assert min(again.values()) > START_WALL_MS * 1000 * 1024 > old[1][3]
+    task = talk.call(m.GetTask, task_id(2), linearizable=True).task
+    assert task["attempt"] == 1, "what the old cluster began was not counted"
+    assert talk.report(session, complete(old[1]))[0][0] == ReportOutcome.STALE
+    equal_at_the_end(cluster)
+
+
+def test_any_two_of_three_go_on() -> None:
+    for gone in ("n1", "n2", "n3"):
+        cluster, _ = restored()
+        cluster.start_all()
+        cluster.elect()
+        cluster.settle()
+        cluster.kill(gone)
+        cluster.run(2_000)
+        cluster.elect()
+        Talk(cluster, cluster.elect()).submit(4)
+        equal_at_the_end(cluster)
+
+
+def test_the_empty_ones_never_begin_without_the_restored_one() -> None:
+    """It goes as soon as it may, and as often as it comes: nobody else has the state, so nobody else may lead."""
+    cluster, _ = restored()
+    cluster.start_all()
+    for pause_ms in range(0, 400, 20):
+        cluster.run(pause_ms)
+        cluster.kill("n1")
+        cluster.run(3_000)
+        leader = cluster.leader()
+        assert leader is None or Talk(cluster, leader).state(3) == "pending"
+        cluster.start("n1")
+    assert Talk(cluster, cluster.elect()).state(3, linearizable=True) == "pending"
+    equal_at_the_end(cluster)
+
+
+def test_it_forms_though_power_fails_at_every_step_of_it() -> None:
+    cluster, _ = restored()
+    lose_power_at_every_step(cluster, 40)
+    cluster.heal()
+    assert Talk(cluster, cluster.elect()).state(3, linearizable=True) == "pending"
+    equal_at_the_end(cluster)
+
+
+def test_two_restored_nodes_begin_nothing() -> None:
+    cluster, _ = restored()
+    state, index, _ = backed_up()
+    restore(cluster.hosts["n2"], state, index)
+    cluster.start_all()
+    cluster.run(5_000)
+    assert all(host.node is None for host in cluster.hosts.values())
+    for name in ("n1", "n2"):
+        host = cluster.hosts[name]
+        assert host.peers is not None
+        assert any("were both restored" in refusal for refusal in host.peers.refusals)
+
+
+def test_a_node_of_it_that_loses_its_disk_is_rebuilt() -> None:
+    for lost in ("n1", "n2"):
+        cluster, _ = restored()
+        cluster.start_all()
+        cluster.elect()
+        cluster.settle()
+        lose_disk(cluster, lost)
+        cluster.run(3_000)
+        leader = cluster.elect()
+        rebuilt(cluster, Talk(cluster, leader), lost)
+        cluster.elect()
+        cluster.settle()
+        assert Talk(cluster, lost).state(3, linearizable=True) == "pending"
+        equal_at_the_end(cluster)
+
+
+@pytest.mark.parametrize("seed", range(200 if os.environ.get("TQ_LONG") else 8))
+def test_whatever_happens_while_it_begins_there_is_one_state(seed: int) -> None:
+    """Nodes are killed, lose power at some write, and come back, from the first handshake on."""
+    random = SeededRandom(seed)
+    cluster, _ = restored(3 + 2 * random.below(2), seed)
+    hosts = list(cluster.hosts.values())
+    for host in hosts:
+        host.segment_bytes, host.keep_bytes, host.part_bytes = 1_500, 0, 300 + random.below(4_000)
+    number = 100
+    for _ in range(10 + random.below(40)):
+        host = hosts[random.below(len(hosts))]
+        match random.below(4) if host.is_up else None:
+            case None:
+                cluster.start(host.name)
+            case 0:
+                cluster.kill(host.name)
+            case 1:
+                host.disk.stop_at(host.disk.steps + 1 + random.below(12))
+        cluster.run(5 + random.below(1_000))
+        if (leader := cluster.leader()) is not None:
+            Talk(cluster, leader).client.ask(m.SubmitTask, [task(number)])  # the checkers see what becomes of it
+            number += 1
+    cluster.heal()
+    talk = Talk(cluster, cluster.elect())
+    assert [talk.state(number, linearizable=True) for number in (1, 2, 3)] == ["completed", "pending", "pending"]
+    equal_at_the_end(cluster)
+
+
+def test_a_backup_names_the_nodes_of_its_cluster() -> None:
+    cluster = started(7)
+    talk = Talk(cluster, cluster.elect())
+    backup = talk.call(m.Backup, members=True).backup
+    while (part := talk.call(m.Backup, backup)).size is None:
+        pass
+    assert [tuple(row) for row in part.members] == [
+        (entry.id, entry.peer, entry.client) for entry in cluster.hosts["n1"].config.cluster.peers
+    ]

@@ -1,0 +1,365 @@
+"""Random trouble for a group, and random clients: one seed, one story."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from tests.simulation.cluster.group import Member, SimGroup
+from tq import limits
+from tq.errors import Backpressure, InvalidRequest, NotLeader
+from tq.raft.log.voter_lists import Standing
+from tq.sim.random import SeededRandom
+
+T = TypeVar("T")
+
+SIZES = (3, 3, 3, 5, 5, 7)
+SYNC_MS = (None, None, (1, 5), (5, 40), (30, 150))
+DELAY_MS = ((1, 3), (1, 3), (1, 15), (5, 60))
+PERMILLE = (0, 0, 20, 150)
+RATES_PERMILLE = (1000, 1000, 1000, 950, 1050, 1200)
+PAYLOAD_BYTES_MAX = 300
+CHANGE_WAIT_MS = 100
+
+
+class Weather:
+    """
+    Attributes:
+        group: in the trouble.
+        log: what was done, in words.
+    """
+
+    def __init__(self, seed: int, *, size: int | None = None, ready_ms: int = limits.FOLLOWER_READY_MS) -> None:
+        self.random = SeededRandom(seed).fork()
+        self.group = SimGroup(
+            seed, size or self._one_of(SIZES), segment_bytes=self._one_of((600, 600, 4096)), ready_ms=ready_ms
+        )
+        for member in self.group.members.values():
+            member.sync_ms = self._one_of(SYNC_MS)
+            member.rate_permille = self._one_of(RATES_PERMILLE)
+        network = self.group.network
+        network.delay_ms = self._one_of(DELAY_MS)
+        network.loss_permille = self._one_of(PERMILLE)
+        network.duplicate_permille = self._one_of(PERMILLE)
+        self.group.keep_bytes = self._one_of((0, 0, 3_000))
+        self._compacts = self.random.below(4) > 0
+        self._changes = self.random.below(2) == 0
+        self._loses_disks = self.random.below(2) == 0
+        self._wanted: list[str] | None = None  # members, as an operator wants them who adds and removes
+        self._is_blowing = True
+        self.log: list[str] = []
+        self._proposed = 0
+        self._acts: list[tuple[int, Callable[[], object]]] = [
+            (60, self._propose), (15, self._read), (3, self._transfer), (3, self._change_voters), (6, self._operate), (14, self._checkpoint), (4, self._kill), (4, self._power_loss),
+            (3, self._power_fails_soon), (14, self._restart), (4, self._pause), (8, self._go_on), (3, self._isolate),
+            (3, self._cut_one_way), (2, self._partition), (5, self._heal), (1, self._all_down), (2, self._lose_messages),
+            (2, self._lose_disk), (12, self._admit), (3, self._old_disk),
+            (2, self._tell_untruth),
+        ]  # fmt: skip
+
+    def play(self, for_ms: int) -> None:
+        """Let it blow for ``for_ms`` of true time, then see that all comes to a good end."""
+        self._blow(for_ms)
+        self.group.finish()
+
+    def _blow(self, for_ms: int) -> None:
+        group = self.group
+        group.start_all()
+        total = sum(weight for weight, _ in self._acts)
+        while group.now_ms < for_ms:
+            group.run(1 + self.random.below(30))
+            chance = self.random.below(total)
+            for weight, act in self._acts:
+                chance -= weight
+                if chance < 0:
+                    act()
+                    break
+
+    def _one_of(self, choices: Sequence[T]) -> T:
+        return choices[self.random.below(len(choices))]
+
+    def _any(self) -> Member:
+        members = list(self.group.members.values())
+        return members[self.random.below(len(members))]
+
+    def _note(self, text: str) -> None:
+        self.log.append(f"{self.group.now_ms} {text}")
+
+    # ---- clients --------------------------------------------------------------------------------------
+
+    def _propose(self) -> None:
+        for member in self.group.live():
+            if member.node is not None and member.node.is_leader:
+                for _ in range(1 + self.random.below(4)):
+                    self._proposed += 1
+                    data = b"%d " % self._proposed + bytes(self.random.below(PAYLOAD_BYTES_MAX))
+                    try:
+                        self.group.propose(member.name, data)
+                    except (NotLeader, Backpressure):
+                        break
+
+    def _read(self) -> None:
+        for member in self.group.live():
+            if member.node is not None and member.node.is_leader:
+                self.group.read_index(member.name)
+
+    def _change_voters(self) -> None:
+        """One leaves, or comes back, or a new one joins."""
+        if self._wanted is not None or not self._changes or self.group.unadmitted:
+            return
+        name = self.group.leader()
+        if name is None:
+            return
+        voters = list(self.group.node(name).voting.voters)
+        away = [other for other in self.group.members if other not in voters]
+        chance = self.random.below(3)
+        if chance == 0 and len(voters) > 2:
+            voters.remove(self._one_of([voter for voter in voters if voter != name]))
+        elif chance == 1 and away:
+            voters.append(self._one_of(away))
+        elif len(self.group.members) < limits.RAFT_VOTERS_MAX:
+            newcomer = f"n{len(self.group.members) + 1}"
+            self.group.join(newcomer)
+            voters.append(newcomer)
+        else:
+            return
+        try:
+            self.group.change_voters(name, voters)
+        except (Backpressure, InvalidRequest):
+            return
+        self._note(f"voters {voters}")
+
+    def grow(self, for_ms: int) -> None:
+        """As ``play``, with an operator who wants other members now and then; when the trouble ends, he gets them."""
+        self._wanted = [f"n{number}" for number in range(1, max(3, len(self.group.members)) + 1)]
+        self._acts += [
+            (40, self._operate), (20, self._lose_machine), (10, self._trouble_in_a_change), (5, self._leave_with_followers),
+            (10, self._take_back),
+            (3, self._move),
+        ]  # fmt: skip
+        self._blow(for_ms)
+        self._is_blowing = False
+        self.group.heal()
+        for member in self.group.old:
+            self.group.stop_old(member)  # one that is not replaced yet may even lead
+        self.group.run_until(self._operate, 120_000, f"{self._wanted} are the members")
+        self.group.finish()
+
+    def _operate(self) -> bool:
+        """The next thing toward the members that are wanted. Whether they are there."""
+        group, wanted = self.group, self._wanted
+        if wanted is None:
+            return True
+        if self._is_blowing and self.random.below(15) == 0:
+            self._change_mind(wanted)
+        seats = group.seats()
+        here = [name for name in wanted if name in group.members and group.members[name].admitted_index is not None]
+        for name in here:
+            if group.keep(name):
+                group.scrap(name)  # he had let it go, and that is done: it comes again with nothing
+        new = sorted((name for name in wanted if name not in here), key=lambda name: name not in seats)
+        gone = sorted({*group.members, *seats} - {*wanted})
+        has_room = len(seats) < limits.RAFT_MEMBERS_MAX or (bool(new) and new[0] in seats)
+        if new and (not gone or (has_room and (not self._is_blowing or self.random.below(3)))):
+            if new[0] not in group.members:
+                group.arrive(new[0])
+            group.admit(new[0])
+            return False
+        for name in gone:
+            if group.remove(name) and name in group.members:
+                group.scrap(name)
+        is_kept = all(seat.standing is not Standing.LEAVES for seat in seats.values())
+        return not gone and set(seats) == set(wanted) and is_kept
+
+    def _change_mind(self, wanted: list[str]) -> None:
+        """He wants some of those that there are, and new ones; or one that he had let go."""
+        group = self.group
+        size = self._one_of((1, 3, 3, 4, 5, 7))
+        kept = sorted(wanted, key=lambda _: self.random.below(100))[: max(2, size - self.random.below(2))]
+        known = {*group.members, *(old.name for old in group.old)}
+        lost = {name for name, member in group.members.items() if member.is_lost}
+        again = sorted(known - {*wanted, *lost})
+        if again and self.random.below(2):
+            kept.append(self._one_of(again))
+        newest = max(int(name[1:]) for name in {*known, *wanted})
+        wanted[:] = [*kept, *(f"n{newest + number}" for number in range(1, 1 + max(3, size) - len(kept)))]
+        self._note(f"wanted: {wanted}")
+
+    def _take_back(self) -> None:
+        """He had asked for one to go, and wants it to stay."""
+        wanted = self._wanted
+        if wanted is not None and len(wanted) < limits.RAFT_VOTERS_MAX:
+            going = [name for name, member in self.group.members.items() if name not in wanted and not member.is_lost]
+            if going:
+                wanted.append(self._one_of(going))
+                self._note(f"wanted after all: {wanted[-1]}")
+
+    def _move(self) -> None:
+        """One listens elsewhere from now on."""
+        name = self._any().name
+        self._note(f"{name} moves")
+        self.group.move(name, f"{name}:{self.group.now_ms}")
+
+    def _transfer(self) -> None:
+        for member in self.group.live():
+            if member.node is not None and member.node.is_leader and len(self.group.members) > 1:
+                try:
+                    target = member.node.transfer()
+                except InvalidRequest:
+                    continue  # it is alone
+                self._note(f"transfer from {member.name} to {target}")
+
+    # ---- disks ----------------------------------------------------------------------------------------
+
+    def _lose_disk(self) -> None:
+        if self._loses_disks and (spare := self._can_be_lost()):
+            name = self._one_of(spare)
+            self._note(f"the disk of {name} is lost")
+            self.group.lose_disk(name)
+
+    def _lose_machine(self) -> None:
+        """One that is to go does not wait until it may."""
+        going = [name for name in self._can_be_lost() if self._wanted is not None and name not in self._wanted]
+        if going:
+            name = self._one_of(going)
+            self._note(f"{name} is gone for good")
+            self.group.lose_machine(name)
+
+    def _can_be_lost(self) -> list[str]:
+        """Voters of which one may lose all that it has: those that are left can go on without it. One at a time."""
+        group = self.group
+        group.run(2)
+        leader = group.leader()
+        if leader is None or group.members[leader].paused:
+            return []
+        node = group.node(leader)
+        is_latest = node.term == max(group.leaders.by_term)  # else others may have changed who votes
+        is_one_lost = any(
+            member.is_lost or (member.admitted_index is None and name in node.voting.members)
+            for name, member in group.members.items()
+        )
+        listed = node.journal.members.current
+        is_settled = not node.voting.joining and (listed is None or listed.index <= node.committed.index)
+        if not is_latest or not is_settled or is_one_lost or len(node.voting.voters) < 3:
+            return []
+        going = {id for id, seat in node.voting.admitted.items() if seat.standing is Standing.LEAVES}
+        return [id for id in node.voting.peers if len(node.voting.voters) > 3 or not going - {id}]  # two need both
+
+    def _admit(self) -> None:
+        for name in self.group.unadmitted:
+            if self.group.admit(name):
+                self._note(f"the new disk of {name} is admitted by entry {self.group.members[name].admitted_index}")
+
+    def _old_disk(self) -> None:
+        """One that was lost comes back, or goes again."""
+        if self.group.old:
+            member = self._one_of(self.group.old)
+            self._note(f"the old disk {member.label} {'comes back' if member.node is None else 'goes'}")
+            if member.node is None:
+                self.group.start_old(member)
+            else:
+                self.group.stop_old(member)
+
+    # ---- trouble --------------------------------------------------------------------------------------
+
+    def _checkpoint(self) -> None:
+        self.group.checkpoint(self._any().name, compact=self._compacts)
+
+    def _kill(self) -> None:
+        member = self._any()
+        if member.node is not None:
+            self._kill_one(member.name)
+
+    def _kill_one(self, name: str) -> None:
+        self._note(f"kill {name}")
+        self.group.kill(name)
+
+    def _power_loss(self) -> None:
+        member = self._any()
+        if member.node is not None:
+            self._lose_power(member.name)
+
+    def _lose_power(self, name: str) -> None:
+        self._note(f"power loss at {name}")
+        self.group.power_loss(name)
+
+    def _power_fails_soon(self) -> None:
+        member = self._any()
+        if member.node is not None:
+            member.disk.stop_at(member.disk.steps + 1 + self.random.below(12))
+
+    def _trouble_in_a_change(self) -> None:
+        """Somebody who has a list of members that may be cut away again is in trouble."""
+        for _ in range(CHANGE_WAIT_MS):
+            changing = [
+                member.name
+                for member in self.group.live()
+                if member.node is not None and member.node.voting.listed_index > member.node.committed.index
+            ]
+            if changing:
+                strike = self._one_of((self._kill_one, self._lose_power, self._lose_power, self._cut_off))
+                strike(self._one_of(changing))
+                return
+            self.group.run(1)
+
+    def _leave_with_followers(self) -> None:
+        """Whoever leads reaches only those that do not vote: it must not take them for a majority."""
+        leader = self.group.leader()
+        if leader is not None:
+            voters = self.group.node(leader).voting.voters
+            side = [name for name in self.group.members if name == leader or name not in voters]
+            self._note(f"partition {side}")
+            self.group.network.partition(side, [name for name in self.group.members if name not in side])
+
+    def _all_down(self) -> None:
+        self._note("power loss of all")
+        for member in self.group.live():
+            self.group.power_loss(member.name)
+
+    def _restart(self) -> None:
+        member = self._any()
+        if member.node is None:
+            self._note(f"start {member.name}")
+            self.group.start(member.name)
+
+    def _pause(self) -> None:
+        member = self._any()
+        self._note(f"pause {member.name}")
+        member.paused = member.node is not None
+
+    def _go_on(self) -> None:
+        for member in self.group.members.values():
+            member.paused = False
+
+    def _isolate(self) -> None:
+        self._cut_off(self._any().name)
+
+    def _cut_off(self, name: str) -> None:
+        self._note(f"isolate {name}")
+        self.group.network.isolate(name, self.group.members)
+
+    def _cut_one_way(self) -> None:
+        sender, to = self._any().name, self._any().name
+        self._note(f"cut {sender} to {to}")
+        self.group.network.cut(sender, to)
+
+    def _partition(self) -> None:
+        names = sorted(self.group.members)
+        side = [name for name in names if self.random.below(2)]
+        self._note(f"partition {side}")
+        self.group.network.partition(side, [name for name in names if name not in side])
+
+    def _heal(self) -> None:
+        self._note("heal")
+        self.group.network.heal()
+
+    def _lose_messages(self) -> None:
+        self.group.network.drop_all()
+
+    def _tell_untruth(self) -> None:
+        """A process is said to have ended, and lives perhaps."""
+        peer = self._any().name
+        self._note(f"all are told that {peer} ended")
+        for member in self.group.live():
+            if member.name != peer and self.random.below(3):
+                self.group.tell_gone(member.name, peer)

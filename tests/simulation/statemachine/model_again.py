@@ -1,0 +1,54 @@
+"""Tasks that run again as new ones, in the naive model."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from tq.errors import Conflict, InvalidRequest, InvalidState
+from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.task_spec import ON_DONE, encode
+from tq.statemachine import commands as c
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model
+
+
+def run_again(model: Model, command: c.RunAgain) -> Any:
+    known = model._remembered(command.id, "again")
+    if known is not None:
+        return known
+    old = model.tasks.get(command.task)
+    if old is None:
+        return model._missing(command.task)
+    if old.spec.promise or old.state not in ENDS:
+        return InvalidState("")
+    if command.rows != sorted(set(command.rows)) or any(row >= len(old.memory) for row in command.rows):
+        return InvalidRequest("")
+    if error := model.undos.blocked(old, command.rows):
+        return error
+    spec, last = old.spec, model.undos.last(old)
+    parents = {id for id, _to in spec.inputs} | ({last} if last is not None else set())
+    is_open = any(item.state not in ENDS for id in parents if (item := model.edges.item(id)) is not None)
+    is_timed = spec.unique_ms is not None
+    spec = spec._replace(
+        id=command.id,
+        delay_ms=0 if is_open else 1,
+        not_before_ms=None,
+        unique=None if is_timed else spec.unique,
+        unique_ms=None,
+        idempotency_key=None,
+        debounce=None,
+        kept_for=None,
+        headers=tuple(sorted({**dict(spec.headers), "tq-again": str(UUID(bytes=command.task))}.items())),
+        depends_on=tuple((id, ON_DONE) for id in sorted(parents)),
+    )
+    item = model.submit(c.Submit([encode(spec)]))[0]
+    if item[0] != SubmitOutcome.CREATED:
+        return item[3] or Conflict("")
+    task = model.tasks[item[2]]
+    task.memory = [old.memory[row] for row in command.rows]
+    model.undos.hand_on(old, task, command.rows)
+    if task.state is State.SCHEDULED:
+        model.pending(task)
+    return model.once(command.id, "again", lambda: task.state)

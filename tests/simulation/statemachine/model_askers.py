@@ -1,0 +1,78 @@
+"""Who may still ask for what has ended, in the naive model: a walk over everything, each time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tq import limits
+from tq.model.enums import ENDS, State
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model
+
+DAY = 86_400_000
+
+
+class Askers:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+
+    def any(self, id: bytes, is_crowded: bool = False) -> bool:
+        """Somebody has not ended, or not long ago."""
+        seen, new = {id}, self._of(id)
+        while new - seen:
+            seen |= new
+            new = {asker for here in new for asker in self._of(here)}
+        return any(self._is_open(asker, is_crowded) for asker in seen - {id})
+
+    def _of(self, id: bytes) -> set[bytes]:
+        model = self.model
+        found = {t.spec.id for t in model.tasks.values() if any(id == parent for parent, _ in t.spec.depends_on)}
+        found |= {t.spec.id for t in model.tasks.values() if id in t.asks}
+        found |= {kept_for for kept_for in [self.kept_for(id)] if kept_for is not None}
+        found |= {former for former, heir in model.takers.heirs.items() if heir == id}
+        home, task = model.groups.home(id), model.tasks.get(id)
+        found |= {home.id} if home else set()
+        if task is not None and task.state is State.SKIPPED and task.reason == "unmet" and task.comes_with:
+            found.add(task.comes_with)
+        return {asker for asker in found if model.edges.item(asker) is not None}
+
+    def kept_for(self, id: bytes) -> bytes | None:
+        """As a task says; of a group as the first one in it does."""
+        while id in self.model.groups.groups:
+            calls = self.model.groups.groups[id].calls
+            if not calls:
+                return None
+            id = calls[0].id
+        return self.model.tasks[id].spec.kept_for if id in self.model.tasks else None
+
+    def _is_open(self, id: bytes, is_crowded: bool) -> bool:
+        item = self.model.edges.item(id)
+        if item.state not in ENDS or (is_crowded and item.state is not State.DEAD):
+            return item.state not in ENDS
+        return bool(item.ended + self.keep_ms(item) > self.model.time)
+
+    def keep_ms(self, item: Any) -> int:
+        """Of a group the longest of any of its members."""
+        from tests.simulation.statemachine.model import keep_ms
+
+        if item not in self.model.groups.groups.values():
+            return self.model.keep_ms(item, item.state)
+        name = "dead_keep_ms" if item.state is State.DEAD else "finished_keep_ms"
+        own = [self.model.settings(queue).get(name) for queue in item.queues]
+        return max([keep_ms(item.state) if ms is None else ms for ms in own], default=keep_ms(item.state))
+
+    def look_ms(self, item: Any) -> int:
+        return max(self.keep_ms(item), limits.NEEDED_KEEP_MS_MIN, min(self.model.time - item.ended, DAY))
+
+    def is_at_home(self, id: bytes) -> bool:
+        """It leaves with its group."""
+        home = self.model.groups.home(id)
+        return home is not None and not home.leaving
+
+    def leave(self, id: bytes) -> None:
+        task = self.model.tasks[id]
+        if self.is_at_home(id) or self.any(id) or self.model.undos.is_owed(task):
+            task.is_held, task.kept_until, task.result_until = True, self.model.time + self.look_ms(task), None
+        else:
+            self.model._bury(id)

@@ -1,0 +1,205 @@
+"""Schedules in the naive model (``model.py``): what each one is, in a dict, and who declares what."""
+
+from __future__ import annotations
+
+import json
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+
+from tq import limits
+from tq.errors import InvalidRequest, InvalidState, NotFound, SessionLost, TqError, from_wire
+from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.task_spec import ON_DONE, encode, parse
+from tq.statemachine import commands as c
+from tq.statemachine.schedules import crons
+from tq.store.txn import ReadTxn
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model
+
+DEFAULTS = {
+    "zone": "UTC", "start_ms": None, "end_ms": None, "misfire": "once", "grace_ms": 60_000, "overlap": "skip", "jitter_ms": 0,
+}  # fmt: skip
+
+
+OVERLAPS = ("skip", "queue", "cancel", "allow")
+
+
+class Crons:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.crons: dict[str, dict[str, Any]] = {}
+        self.said: dict[bytes, dict[str, str]] = {}  # by session: name -> plan, as text
+        self.first: dict[tuple[str, str], int] = {}  # plans that somebody declares, in the order in which they came
+        self.places = 0
+
+    def timers(self) -> list[tuple[int | None, bytes]]:
+        found = [(cron["next"], name) for name, cron in self.crons.items() if not cron["paused"]]
+        return [(next_, blake2b(name.encode(), digest_size=16).digest()) for next_, name in found]
+
+    # ---- changes -----------------------------------------------------------------------------------
+
+    def _wrong(self, name: object, plan: dict[str, Any]) -> bool:
+        task = parse(plan["task"])
+        only_once = task.idempotency_key or task.not_before_ms or task.depends_on
+        waits_twice = task.debounce and (plan["overlap"] in ("queue", "cancel") or plan["jitter_ms"])
+        return str(name) != str(name).strip() or plan["overlap"] not in OVERLAPS or bool(only_once or waits_twice)
+
+    def change(self, name: str, plan: dict[str, Any], by_hand: bool) -> None:
+        now, index = self.model.time, self.model.index
+        known = self.crons.get(name)
+        if known is None:
+            self.crons[name] = {
+                "plan": plan, "by_hand": by_hand, "revision": index, "next": now, "aimed": False, "paused": None, "last": None, "live": [],
+                "was_refused": False, "last_ms": None, "runs": 0, "skipped": 0, "missed": 0,
+            }  # fmt: skip
+        elif (known["plan"], known["by_hand"]) != (plan, by_hand):
+            from_ = now if known["next"] is None else min(now, known["next"] - known["aimed"])
+            known |= {"plan": plan, "by_hand": by_hand, "revision": index, "next": from_, "aimed": False}
+
+    def set(self, command: c.CronSet) -> Any:
+        plan = DEFAULTS | command.plan
+        known = self.model._remembered(command.operation, "cron set")
+        if known is not None:
+            return known
+        if self._wrong(command.name, plan):
+            return InvalidRequest("")
+        self.change(command.name, plan, True)
+        return self.model.once(command.operation, "cron set", lambda: True)
+
+    def one(self, operation: bytes, kind: str, name: str, do: Any) -> Any:
+        known = self.model._remembered(operation, kind)
+        if known is not None:
+            return known
+        answer = do(self.crons[name]) if name in self.crons else NotFound("")
+        return answer if isinstance(answer, TqError) else self.model.once(operation, kind, lambda: True)
+
+    def remove(self, command: c.CronRemove) -> Any:
+        return self.one(command.operation, "cron remove", command.name, lambda _cron: self.crons.pop(command.name))
+
+    def pause(self, command: c.CronPause) -> Any:
+        def do(cron: dict[str, Any]) -> None:
+            now = self.model.time
+            if command.is_paused:
+                cron["paused"] = (command.by, (cron["paused"] or [None, now])[1], command.reason)
+            elif cron["paused"]:
+                cron |= {"paused": None, "revision": self.model.index, "next": now, "aimed": False}
+
+        return self.one(command.operation, "cron pause", command.name, do)
+
+    # ---- runs --------------------------------------------------------------------------------------
+
+    def submit(self, name: str, cron: dict[str, Any], id: bytes, time: int, behind: list[bytes]) -> TqError | None:
+        spec = parse(cron["plan"]["task"])
+        headers = dict(spec.headers) | {"tq-cron": name, "tq-scheduled-at": str(time)}
+        late = int.from_bytes(id[8:], "big") % (cron["plan"]["jitter_ms"] + 1)
+        live = [*self.live(cron), id]
+        raw = encode(
+            spec._replace(
+                id=id,
+                headers=tuple(sorted(headers.items())),
+                delay_ms=spec.delay_ms + late,
+                depends_on=tuple(sorted((one, ON_DONE) for one in behind)),
+            )
+        )
+        item = self.model.submit(c.Submit([raw]))[0]
+        outcome = SubmitOutcome.CREATED if item == 0 else item[0]
+        if outcome == SubmitOutcome.CREATED:
+            cron |= {"last": id, "live": live, "was_refused": False, "last_ms": time, "runs": cron["runs"] + 1}
+            return None
+        if outcome == SubmitOutcome.DUPLICATE:
+            cron["skipped"] += 1
+            return InvalidState("")
+        cron |= {"was_refused": True, "last_ms": time}
+        error = item[3]
+        return error if isinstance(error, TqError) else from_wire(error)
+
+    def live(self, cron: dict[str, Any]) -> list[bytes]:
+        return [id for id in cron["live"] if id in self.model.tasks and self.model.tasks[id].state not in ENDS]
+
+    def run(self, command: c.CronRun) -> Any:
+        def do(cron: dict[str, Any]) -> TqError | None:
+            trial = dict(cron)
+            error = self.submit(command.name, trial, command.id, self.model.time, [])
+            if error is None:
+                cron |= trial
+            return error
+
+        return self.one(command.id, "cron run", command.name, do)
+
+    def tick(self, command: c.CronTick | c.CronMove) -> Any:
+        cron = self.crons.get(command.name)
+        is_tick = isinstance(command, c.CronTick)
+        if (
+            cron is None
+            or cron["paused"]
+            or (cron["revision"], cron["next"]) != (command.revision, command.time)
+            or (is_tick and (not cron["aimed"] or command.time > self.model.time))
+        ):
+            return "stale"
+        if command.next is not None and command.next <= command.time:
+            return InvalidRequest("")
+        cron |= {"next": command.next, "aimed": True}
+        if not isinstance(command, c.CronTick):
+            cron["missed"] += command.missed
+            return "moved"
+        overlap = cron["plan"]["overlap"]
+        behind = [] if overlap == "allow" else self.live(cron)
+        if behind:
+            if overlap == "skip" or any(self.model.tasks[id].state is State.WAITING for id in behind):
+                cron["skipped"] += 1
+                return "skipped"
+            if overlap == "cancel":
+                for id in behind:
+                    self.model.cancel(id, limits.CANCEL_GRACE_MS_DEFAULT)
+                behind = self.live(cron)
+        error = self.submit(command.name, cron, command.id, command.time, behind)
+        return "ran" if error is None else "skipped" if isinstance(error, InvalidState) else "refused"
+
+    # ---- what apps declare -------------------------------------------------------------------------
+
+    def declare(self, command: c.CronsDeclare) -> Any:
+        if command.session not in self.model.sessions:
+            return SessionLost("")
+        answers: list[Any] = []
+        said: dict[str, str] = {}
+        for name, fields in command.crons:
+            plan = DEFAULTS | fields  # type: ignore[operator]
+            if self._wrong(name, plan) or name in said:
+                answers.append(InvalidRequest(""))
+                continue
+            answers.append(None)
+            text = said[name] = json.dumps(plan, default=bytes.hex)  # type: ignore[index, arg-type]
+            if (name, text) not in self.first:
+                self.places += 1
+                self.first[name, text] = self.places  # type: ignore[index]
+        before, self.said[command.session] = self.said.get(command.session, {}), said
+        self._settle(before, makes=False)
+        self._settle(said, makes=True)
+        return answers
+
+    def over(self, session: bytes) -> None:
+        self._settle(self.said.pop(session, {}), makes=False)
+
+    def _settle(self, names: dict[str, str], *, makes: bool) -> None:
+        alive = {(name, plan) for said in self.said.values() for name, plan in said.items()}
+        self.first = {key: place for key, place in self.first.items() if key in alive}
+        for name in names:
+            plans = [(place, plan) for (one, plan), place in self.first.items() if one == name]
+            known = self.crons.get(name)
+            if plans and (makes if known is None else not known["by_hand"]):
+                plan = json.loads(max(plans)[1])
+                self.change(name, plan | {"task": bytes.fromhex(plan["task"])}, False)
+
+
+def check(txn: ReadTxn, model: Model) -> None:
+    found = {cron.name: crons.shown(txn, cron) for cron in crons.every(txn)}
+    assert found.keys() == model.crons.crons.keys()
+    for name, cron in model.crons.crons.items():
+        shown = found[name]
+        assert {field: shown[field] for field in cron["plan"]} == cron["plan"]
+        assert shown["next_ms"] == (cron["next"] if cron["aimed"] and not cron["paused"] else None)
+        for field in ("by_hand", "last_ms", "runs", "skipped", "missed"):
+            assert shown[field] == cron[field], f"{field} of {name}"
+        assert shown["last_id"] == (None if cron["was_refused"] else cron["last"])
+        assert (shown["paused"] is None) == (cron["paused"] is None)

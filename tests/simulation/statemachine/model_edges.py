@@ -1,0 +1,227 @@
+"""Dependencies in the naive model: who waits, who is skipped, who comes back."""
+
+from __future__ import annotations
+
+import copy
+from typing import TYPE_CHECKING, Any
+
+from tq.errors import InvalidRequest, InvalidState, TqError
+from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.task_spec import Spec
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+ACCEPTED = (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE)
+
+
+class Edges:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.news: list[tuple[str, bytes, State, str | None, int]] = []
+        self.places = 0
+
+    def place(self) -> int:
+        self.places += 1
+        return self.places
+
+    # ---- submit ------------------------------------------------------------------------------------
+
+    def submit(self, specs: list[Spec | None], one: Any, groups: Any = None) -> list[Any]:
+        """``specs``: None for what cannot be read. ``one(place, spec, refused)``: judges a task by
+        itself; refused: what it depends on was."""
+        named: dict[bytes, list[bytes]] = {}
+        for spec in specs:
+            if spec is not None and spec.depends_on:
+                named.setdefault(spec.id, []).extend(parent for parent, _ in spec.depends_on)
+        named |= groups.named if groups else {}
+        items: dict[int, Any] = {}
+        became: dict[bytes, bytes | None] = {}
+        visited: set[bytes] = set()
+
+        def judge(place: int, spec: Spec | None, refused: bool = False) -> None:
+            items[place] = item = one(place, spec, refused)
+            if spec is not None and not became.get(spec.id):
+                outcome, id = (SubmitOutcome.CREATED, spec.id) if item == 0 else (item[0], item[2])
+                became[spec.id] = id if outcome in ACCEPTED else None
+
+        def visit(id: bytes) -> None:
+            visited.add(id)
+            for parent in named[id]:
+                if parent in named and parent not in visited:
+                    visit(parent)
+            if groups and id in groups.named:
+                if id in self._reached(named, id):
+                    groups.refuse(id, InvalidRequest(""))
+                    became[id] = None
+                else:
+                    became[id] = groups.judge(id, became)
+                return
+            for place, spec in enumerate(specs):
+                if spec is None or spec.id != id or not spec.depends_on:
+                    continue
+                if id in self._reached(named, id):
+                    items[place] = [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
+                    became.setdefault(id, None)
+                    continue
+                heir = self.model.lanes.heir
+                meant = {(heir(became.get(parent) or parent), on) for parent, on in spec.depends_on}
+                refused = any(became.get(parent, parent) is None for parent, _ in spec.depends_on)
+                taken = tuple((heir(became.get(parent) or parent), to) for parent, to in spec.inputs)
+                judge(place, spec._replace(depends_on=tuple(sorted(meant)), inputs=taken), refused)
+
+        for place, spec in enumerate(specs):
+            if spec is None or not spec.depends_on:
+                judge(place, spec)
+        for id in named:
+            if id not in visited:
+                visit(id)
+        return [items[place] for place in range(len(specs))]
+
+    @staticmethod
+    def _reached(named: dict[bytes, list[bytes]], id: bytes) -> set[bytes]:
+        found: set[bytes] = set()
+        new = set(named[id])
+        while new:
+            found |= new
+            new = {there for here in new for there in named.get(here, ())} - found
+        return found
+
+    def unknown(self, spec: Spec) -> bool:
+        model = self.model
+        known = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys() | model.groups.new
+        return any(parent not in known for parent, _ in spec.depends_on)
+
+    def item(self, id: bytes | None) -> Any:
+        """A task or group that is there."""
+        return self.model.tasks.get(id) or self.model.groups.groups.get(id)  # type: ignore[arg-type]
+
+    # ---- life --------------------------------------------------------------------------------------
+
+    def outlook(self, task: Task) -> Any:
+        """The edges that are undecided; or (parent, reason), if one can never be met."""
+        left = []
+        heir = self.model.lanes.heir
+        for parent, on in sorted({(heir(parent), on) for parent, on in task.spec.depends_on}):
+            known = self.item(parent) or self.model.tombstones.get(parent)
+            if known is None:
+                return None, "unmet"
+            if known.state not in ENDS:
+                left.append((parent, on))
+            elif why := unmet(on, known.state, known.reason):
+                return parent, why
+        return left
+
+    def wait(self, task: Task, delay: int | None = None) -> None:
+        self.renew(task)
+        found = self.outlook(task)
+        task.since = self.place()
+        if isinstance(found, tuple):
+            self.skip(task, *found)
+        elif found:
+            task.state, task.undecided = State.WAITING, set(found)
+            for parent, _ in found:
+                self.item(parent).has_children = True
+        else:
+            self.release(task, delay)
+
+    def release(self, task: Task, delay: int | None = None) -> None:
+        model, rules = self.model, task.rules
+        task.released, task.undecided = True, set()
+        task.expires = None if rules.expires_in_ms is None else model.time + rules.expires_in_ms
+        due = model.time + (rules.delay_ms if delay is None else delay)
+        if delay is None and rules.not_before_ms:
+            due = rules.not_before_ms
+        if due > model.time:
+            model.scheduled(task, due)
+        else:
+            model.pending(task)
+
+    def skip(self, task: Task, parent: bytes, why: str) -> None:
+        self.stand(task, parent)
+        self.model.end(task, State.SKIPPED, why)
+
+    def stand(self, task: Task, parent: bytes | None) -> None:
+        task.since, task.undecided, task.comes_with = self.place(), set(), parent
+        if self.item(parent) is not None:
+            self.item(parent).has_children = True
+
+    def is_held(self, task: Task) -> bool:
+        return bool(task.spec.depends_on) and not task.released
+
+    def blocked(self, task: Task) -> TqError | None:
+        is_skipped = self.is_held(task) and isinstance(self.outlook(task), tuple)
+        return InvalidState("") if is_skipped or task.is_undone else None
+
+    # ---- news --------------------------------------------------------------------------------------
+
+    def tell(self) -> None:
+        """What became of one task or group."""
+        what, parent, state, reason, until = self.news.pop(0)
+        tasks = sorted(self.model.tasks.values(), key=lambda task: task.since)
+        if what == "retried":
+            for task in [t for t in tasks if t.state is State.SKIPPED and t.comes_with == parent]:
+                self.come_back(task)
+            return
+        for task in tasks:
+            if parent in task.wakes and task.since <= until:
+                self.model.waits.wake(task)
+            for edge in sorted(task.undecided):
+                if edge[0] != parent or task.state is not State.WAITING or task.since > until:
+                    continue
+                task.undecided.discard(edge)
+                if reason == "replaced":
+                    self.follow(task, edge, self.model.lanes.heir(self.model.takers.heirs[parent]))
+                elif why := unmet(edge[1], state, reason):
+                    self.skip(task, parent, why)
+                elif not task.undecided:
+                    self.release(task)
+        if reason == "replaced":
+            self.model.takers.free(self.model.takers.heirs.pop(parent))
+
+    def follow(self, task: Task, edge: tuple[bytes, int], heir: bytes) -> None:
+        """Another one took the place of its parent."""
+        edges = set(task.spec.depends_on) - {edge}
+        is_double = (heir, edge[1]) in edges
+        taken = tuple((heir if id == edge[0] else id, to) for id, to in task.spec.inputs)
+        before = copy.copy(task)
+        task.spec = task.spec._replace(depends_on=tuple(sorted(edges | {(heir, edge[1])})), inputs=taken)
+        if taken != before.spec.inputs:
+            self.model.takers.end(before)
+            self.model.takers.begin(task)
+        known = self.model.tasks[heir]
+        if not is_double and known.state not in ENDS:
+            task.undecided.add((heir, edge[1]))
+            known.has_children = True
+        elif not is_double and (why := unmet(edge[1], known.state, known.reason)):
+            self.skip(task, heir, why)
+        elif not task.undecided:
+            self.release(task)
+
+    def renew(self, task: Task, with_inputs: bool = False) -> None:
+        heir = self.model.lanes.heir
+        if with_inputs:
+            task.spec = task.spec._replace(inputs=tuple((heir(parent), to) for parent, to in task.spec.inputs))
+        task.spec = task.spec._replace(
+            depends_on=tuple(sorted({(heir(parent), on) for parent, on in task.spec.depends_on}))
+        )
+
+    def come_back(self, task: Task) -> None:
+        found = self.outlook(task)
+        if not isinstance(found, tuple):
+            self.model.again(task, None)
+        elif found[0] is None:
+            task.comes_with = None
+        else:
+            task.reason = found[1]
+            self.stand(task, found[0])
+
+
+def unmet(on: int, state: State, reason: str | None) -> str | None:
+    if on == 2:
+        return None
+    if reason == "unneeded":
+        return "unneeded"
+    if on == 0:
+        return None if state is State.COMPLETED else "unmet"
+    return "unneeded" if state is State.COMPLETED else None

@@ -1,0 +1,452 @@
+"""Groups in the naive model: each question is answered by a walk over all members."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
+from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.statemachine import commands as c
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+NO_FAILURE = ("unneeded", "replaced")
+
+
+@dataclass
+class Member:
+    id: bytes
+    is_step: bool
+    became: tuple[State, str | None] | None = None  # when it was purged
+
+
+@dataclass
+class Call:
+    """Its place in a group."""
+
+    id: bytes  # of the task or group that it means
+    is_step: bool
+    is_again: bool
+    named: bytes  # its own, where that is another one
+
+
+@dataclass
+class Group:
+    id: bytes
+    name: str
+    open: int | None
+    state: State = State.RUNNING
+    reason: str | None = None
+    members: list[Member] = field(default_factory=list)
+    calls: list[Call] = field(default_factory=list)
+    rings: int | None = None
+    cancelled: bool = False
+    abandoned: bool = False
+    leaving: bool = False
+    retries: int = 0
+    alone: bool = False
+    has_children: bool = False
+    ended: int = 0
+    queues: set[str] = field(default_factory=set)  # of those that it ever had, and of theirs
+
+    @property
+    def rows(self) -> list[Member]:
+        return [member for member in self.members if member.became is None]
+
+
+class Groups:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.groups: dict[bytes, Group] = {}
+        self.works: list[tuple[str, bytes, list[bytes], Any]] = []
+        self.new: set[bytes] = set()  # of the submission that is judged
+
+    def home(self, id: bytes) -> Group | None:
+        found = [group for group in self.groups.values() if any(member.id == id for member in group.rows)]
+        return found[0] if found else None
+
+    def fate(self, member: Member) -> tuple[State, str | None]:
+        if member.became is not None:
+            return member.became
+        item = self.model.tasks.get(member.id) or self.groups[member.id]
+        return item.state, item.reason
+
+    def is_live(self, group: Group) -> bool:
+        return group.retries > 0 or any(self.fate(member)[0] not in ENDS for member in group.members)
+
+    def has_failed(self, group: Group) -> bool:
+        fates = [self.fate(member) for member in group.members if not member.is_step]
+        return any(state in ENDS and state is not State.COMPLETED and why not in NO_FAILURE for state, why in fates)
+
+    def take_place(self, former: bytes, heir: bytes) -> None:
+        home = self.home(former)
+        if home is not None and not home.cancelled and self.home(heir) is None:
+            next(member for member in home.rows if member.id == former).id = heir
+            call = next(call for call in home.calls if call.id == former and not call.is_again)
+            call.id, call.named = heir, b""
+
+    # ---- submit ------------------------------------------------------------------------------------
+
+    def submit(self, command: c.SubmitGroups) -> list[list[Any]]:
+        model = self.model
+        before = model.before()
+        judging = Judging(self, command)
+        items = model.judge(command.specs, judging)
+        self.new.clear()
+        if any(item and item[0] not in (0, 1) for item in [*items, *judging.items]):
+            model.undo(before)
+            return [model.none_done(items), model.none_done(judging.items)]
+        judging.write()
+        return [model.look_again(items, before[0]), judging.items]
+
+    # ---- life --------------------------------------------------------------------------------------
+
+    def wanted_state(self, group: Group) -> State:
+        if self.is_live(group) or group.open is not None:
+            return State.RUNNING
+        if group.cancelled:
+            return State.CANCELLED
+        return State.DEAD if group.abandoned or self.has_failed(group) else State.COMPLETED
+
+    def finish(self) -> None:
+        """At the end of an entry."""
+        while True:
+            self.settle()
+            if self.model.edges.news:
+                self.model.edges.tell()
+            elif self.works:
+                self.work(*self.works.pop(0))
+            else:
+                break
+        for group in self.groups.values():
+            group.alone = False
+
+    def settle(self) -> None:
+        while True:
+            for _, group in sorted(self.groups.items()):
+                if self.wanted_state(group) is not group.state:
+                    self.change(group, self.wanted_state(group))
+                    break
+                if group.leaving and group.state in ENDS and not group.calls:
+                    self.bury(group)
+                    break
+            else:
+                break
+
+    def change(self, group: Group, state: State) -> None:
+        model = self.model
+        if group.state in ENDS:
+            group.cancelled = group.abandoned = group.leaving = False
+            group.rings = None
+            if group.has_children and not group.alone:
+                model.edges.news.append(("retried", group.id, State.RUNNING, None, 0))
+            outer = self.home(group.id)
+            if outer is not None and group.alone:
+                outer.alone = True
+        group.state, group.reason = state, None
+        if state in ENDS:
+            if state is State.DEAD:
+                group.reason = "abandoned" if group.abandoned else "members"
+            group.ended = model.time
+            group.rings = model.time + model.askers.keep_ms(group)
+            if group.has_children:
+                model.edges.news.append(("ended", group.id, state, group.reason, model.edges.place()))
+
+    def bury(self, group: Group) -> None:
+        from tests.simulation.statemachine.model import Tombstone
+
+        self.left(group.id, group.state, group.reason)
+        del self.groups[group.id]
+        until = self.model.time + limits.TOMBSTONE_KEEP_MS_DEFAULT
+        self.model.tombstones[group.id] = Tombstone(None, group.state, until, group.reason, group.name)
+
+    def left(self, id: bytes, state: State, reason: str | None) -> None:
+        """It is purged."""
+        home = self.home(id)
+        if home is not None:
+            next(member for member in home.rows if member.id == id).became = (state, reason)
+            if home.leaving:
+                home.calls = [call for call in home.calls if call.id != id or call.is_again]
+
+    def ring(self, id: bytes) -> None:
+        group = self.groups[id]
+        group.rings = None
+        if group.state in ENDS and not self.model.askers.is_at_home(id) and not self.model.askers.any(id):
+            self.purge(group)
+        elif group.state in ENDS:
+            group.rings = self.model.time + self.model.askers.look_ms(group)
+        elif self.is_live(group):
+            assert group.open is not None
+            group.rings = self.model.time + group.open
+        else:
+            group.open, group.abandoned = None, True
+
+    # ---- all members -------------------------------------------------------------------------------
+
+    def cancel(self, group: Group, grace: int) -> list[Any]:
+        if group.state not in ENDS:
+            if group.open is not None:
+                group.open = group.rings = None
+            group.cancelled = True
+            self.order("cancel", group, grace)
+        return [group.state, None]
+
+    def retry(self, group: Group, delay: int, alone: bool) -> list[Any]:
+        if group.state is State.COMPLETED or (group.state is State.RUNNING and not self.has_failed(group)):
+            return [group.state, InvalidState("")]
+        group.retries += 1
+        group.alone |= alone
+        self.order("retry alone" if alone else "retry", group, delay)
+        return [State.RUNNING, None]
+
+    def purge(self, group: Group) -> list[Any]:
+        if group.state not in ENDS:
+            return [group.state, InvalidState("")]
+        group.leaving = True
+        self.order("purge", group, 0)
+        return [group.state, None]
+
+    def order(self, verb: str, group: Group, argument: int) -> None:
+        self.works.append((verb, group.id, [member.id for member in group.rows], argument))
+
+    def work(self, verb: str, id: bytes, ids: list[bytes], argument: Any) -> None:
+        model = self.model
+        if verb == "undo":
+            model.undos.go_on(id)
+        for member in ids:
+            task = model.tasks.get(member)
+            if verb == "abandon":
+                model.waits.abandoned(member, *argument)
+            elif verb == "cancel":
+                model.cancel(member, argument)
+            elif verb == "purge":
+                if task is None or task.state in ENDS:
+                    model.purge(member)
+            elif task is None or (task.reason not in NO_FAILURE and not model.edges.blocked(task)):
+                model.retry(member, argument, verb == "retry alone")
+        if verb.startswith("retry"):
+            self.groups[id].retries -= 1
+        elif verb == "purge" and id in self.groups and self.groups[id].leaving:
+            group = self.groups[id]
+            left = [member.id for member in group.rows]
+            group.calls = [call for call in group.calls if call.id in left and not call.is_again]
+
+
+class Judging:
+    """Of the groups of one submission."""
+
+    def __init__(self, groups: Groups, command: c.SubmitGroups) -> None:
+        self.groups = groups
+        self.model = groups.model
+        self.command = command = attrs.evolve(command, groups=[*command.groups])
+        self.items: list[Any] = [None] * len(command.groups)
+        self.joining: dict[bytes, tuple[Group | None, list[Member]]] = {}
+        self.calls: dict[bytes, list[Call]] = {}
+        self.named: dict[bytes, list[bytes]] = {}
+        self.grown: set[bytes] = set()
+        self.before = set(self.model.tasks)
+        self.heirs = {id: self.model.lanes.heir(id) for id in self.model.lanes.heirs}
+        specs = {read.id for raw in command.specs if (read := self.model.read_spec(raw)) is not None}
+        seen: list[bytes] = []
+        for place, (id, _name, _open, members, steps) in enumerate(command.groups):
+            if command.by is not None and id == command.by[0]:
+                home = groups.home(id)
+                if home is None:
+                    self.items[place] = [SubmitOutcome.INVALID, None, None, InvalidState("")]
+                    continue
+                id = home.id
+                command.groups[place] = [id, *command.groups[place][1:]]
+            here = [*members, *steps]
+            is_twice = any((seen + here).count(one) > 1 for one in here)
+            seen += here
+            if id in specs or id in self.named or is_twice:
+                self.items[place] = [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
+            else:
+                self.named[id] = here
+
+    def refuse(self, id: bytes, error: TqError) -> None:
+        outcome = SubmitOutcome.CONFLICT if isinstance(error, Conflict) else SubmitOutcome.INVALID
+        self.items[self.place(id)] = [outcome, None, None, error]
+
+    def place(self, id: bytes) -> int:
+        return next(at for at, row in enumerate(self.command.groups) if row[0] == id)
+
+    def judge(self, id: bytes, became: dict[bytes, bytes | None]) -> bytes | None:
+        try:
+            outcome, state, meant = self._judge(id, became)
+        except TqError as error:
+            self.refuse(id, error)
+            return None
+        self.items[self.place(id)] = [outcome, state, meant, None]
+        return meant
+
+    def _judge(self, id: bytes, became: dict[bytes, bytes | None]) -> tuple[SubmitOutcome, State, bytes]:
+        from tests.simulation.statemachine.model import NeedsRefused
+
+        model = self.model
+        _, name, _, _, steps = self.command.groups[self.place(id)]
+        if any(became.get(named, b"") is None for named in self.named[id]):
+            raise NeedsRefused("")
+        members = {named: self._meant(named, became) for named in self.named[id]}
+        group = self.groups.groups.get(id)
+        if group is None:
+            gone = model.tombstones.get(id)
+            if gone is not None:
+                if (name is not None and gone.name != name) or gone.name is None:
+                    raise Conflict("")
+                if any(self._is_new(meant) for meant in members.values()):
+                    raise Conflict("")
+                return SubmitOutcome.DUPLICATE, gone.state, id
+            if id in model.tasks:
+                raise Conflict("")
+            if name is None:
+                raise NotFound("")
+        elif name not in (None, group.name):
+            raise Conflict("")
+        new: list[Member] = []
+        homes: set[bytes] = set()
+        known: list[bytes] = []
+        for named, meant in members.items():
+            home = self._home(meant, named, group)
+            if home is None:
+                if meant not in [member.id for member in new]:
+                    new.append(Member(meant, named in steps))
+            elif home != id:
+                homes.add(home)
+            else:
+                known.append(named)
+        if homes:
+            other = self.groups.groups.get(min(homes))
+            size = len(set(members.values()))
+            if other is None or len(homes) > 1 or new or other.name != name or len(other.rows) != size:
+                raise Conflict("")
+            return SubmitOutcome.DUPLICATE, other.state, other.id
+        if name is None and group is not None and (new or not self._has_placed(group, self.named[id])):
+            known = [named for named in known if named == members[named]]
+        calls = self.calls[id] = []
+        for named, meant in members.items():
+            if named not in known:
+                is_again = meant not in [m.id for m in new] or meant in [call.id for call in calls]
+                calls.append(Call(meant, named in steps, is_again, b"" if named == meant else named))
+        if calls and group is not None:
+            self._may_grow(group, [member.id for member in new])
+        self.joining[id] = group, new
+        if group is None:
+            self.groups.new.add(id)
+            return SubmitOutcome.CREATED, State.RUNNING, id
+        return SubmitOutcome.DUPLICATE, group.state, id
+
+    @staticmethod
+    def _has_placed(group: Group, named: list[bytes]) -> bool:
+        """Some of these calls are others' tasks, and have their places."""
+        return any(call.named in named for call in group.calls if call.named)
+
+    def _meant(self, named: bytes, became: dict[bytes, bytes | None]) -> bytes:
+        meant = became.get(named)
+        if meant is None:
+            raise InvalidRequest("")
+        return meant if self.groups.home(meant) is not None else self.heirs.get(meant, meant)
+
+    def _home(self, id: bytes, named: bytes, group: Group | None) -> bytes | None:
+        for one, (_, new) in self.joining.items():
+            if id in [member.id for member in new]:
+                return one
+        if self._is_new(id):
+            return None
+        home = self.groups.home(id)
+        if home is not None:
+            return home.id
+        task = self.model.tasks.get(id)
+        if group is not None and id in self.model.tombstones:
+            return group.id
+        queues = [read.queue for raw in self.command.specs if (read := self.model.read_spec(raw)) and read.id == named]
+        if task is None or task.spec.queue != queues[-1] or (group is not None and self._may_wait(task)):
+            raise Conflict("")
+        return None
+
+    def _is_new(self, id: bytes) -> bool:
+        if id in self.joining:
+            return self.joining[id][0] is None
+        return id in self.model.tasks and id not in self.before
+
+    @staticmethod
+    def _may_wait(task: Task) -> bool:
+        return task.state is not State.COMPLETED and bool(task.spec.depends_on)
+
+    def _may_grow(self, group: Group, new: list[bytes]) -> None:
+        if self.grown - {group.id}:
+            raise InvalidRequest("")
+        self.grown.add(group.id)
+        if group.cancelled:
+            raise InvalidState("")
+        if self.command.by is not None and not self._adder_runs():
+            raise InvalidState("")
+        if group.open is None and not self._is_inside(group):
+            raise InvalidState("")
+        above = set(new)
+        while True:
+            more = set(above)
+            for id in above:
+                if id in self.joining:
+                    more |= {member.id for member in self.joining[id][1]}
+                elif self._is_new(id):
+                    more |= {parent for parent, _ in self.model.tasks[id].spec.depends_on}
+            if more == above:
+                break
+            above = more
+        for id in above:
+            task, other = self.model.tasks.get(id), self.groups.groups.get(id)
+            if self._is_new(id) or self._waits_for(group, id):
+                continue
+            if other is not None and other.state is not State.COMPLETED:
+                raise InvalidRequest("")
+            if task is not None and self._may_wait(task) and self.groups.home(id) is not group:
+                raise InvalidRequest("")
+
+    def _waits_for(self, group: Group, id: bytes) -> bool:
+        """A member does, or would if it had not been skipped because of it."""
+        return any(
+            self._is_within(task, group)
+            and (
+                (task.state is State.WAITING and id in [parent for parent, _ in task.undecided])
+                or (task.state is State.SKIPPED and task.comes_with == id)
+            )
+            for task in self.model.tasks.values()
+        )
+
+    def _adder_runs(self) -> bool:
+        id, fence = self.command.by or (b"", 0)
+        task = self.model.tasks.get(id)
+        return task is not None and task.state is State.RUNNING and task.fence == fence
+
+    def _is_inside(self, group: Group) -> bool:
+        adder = None if self.command.by is None else self.model.tasks.get(self.command.by[0])
+        return adder is not None and self._is_within(adder, group)
+
+    def _is_within(self, task: Task, group: Group) -> bool:
+        home = self.groups.home(task.spec.id)
+        while home is not None and home is not group:
+            home = self.groups.home(home.id)
+        return home is group
+
+    def write(self) -> None:
+        model = self.model
+        for id, (group, new) in self.joining.items():
+            _, name, open_ms, _, _ = self.command.groups[self.place(id)]
+            if group is None:
+                group = self.groups.groups[id] = Group(id, name, open_ms)
+            elif open_ms is None and group.open is not None and not self._is_inside(group):
+                group.open = group.rings = None
+            if open_ms is not None and group.open is not None:
+                group.open, group.rings = open_ms, self.model.time + open_ms
+            group.members += new
+            outer: Group | None = group
+            while outer is not None:
+                outer.queues |= {model.tasks[m.id].spec.queue for m in new if m.id in model.tasks}
+                outer = self.groups.home(outer.id)
+            group.calls += self.calls[id]

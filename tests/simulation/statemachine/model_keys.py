@@ -1,0 +1,120 @@
+"""The naive model's keys and audit (``model.py``): plain dicts, looked through for every question."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq import limits
+from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotFound, TqError
+from tq.statemachine import commands as c
+
+PERMISSIONS = ("submit", "read", "work", "operate", "admin")
+WRITTEN_DOWN = {
+    c.QueueSet: "queue.set",
+    c.Retry: "tasks.retry",
+    c.Purge: "tasks.purge",
+    c.JobStart: "by its verb",
+    c.JobBegin: "by its verb",
+    c.JobStop: "job.stop",
+    c.CronSet: "cron.set",
+    c.CronRemove: "cron.remove",
+    c.CronPause: "cron.pause or cron.resume",
+    c.CronRun: "cron.run",
+    c.KeyCreate: "key.create",
+    c.KeyRevoke: "key.revoke",
+    c.KeyRotate: "key.rotate",
+}
+
+
+class Keys:
+    def __init__(self) -> None:
+        self.keys: dict[str, dict[str, Any]] = {}
+        self.notes: list[tuple[int, str, str, str, str]] = []  # time, by, address, what, outcome
+
+    def create(self, now: int, command: c.KeyCreate) -> Any:
+        if not set(command.permissions) <= set(PERMISSIONS) or not command.permissions:
+            return InvalidRequest("")
+        if any("*" in pattern[:-1] or not pattern for pattern in command.queues):
+            return InvalidRequest("")
+        if command.queues and "admin" in command.permissions:
+            return InvalidRequest("")
+        wanted = {
+            "id": command.key, "name": command.name, "permissions": command.permissions, "queues": command.queues,
+            "rate": command.rate, "by": command.by, "created_ms": now, "ended_ms": None, "revoked": False,
+            "expires_ms": None if command.expires_in_ms is None else now + command.expires_in_ms,
+            "secrets": [(command.secret, None)],
+        }  # fmt: skip
+        known = self.keys.get(command.key)
+        if known is not None:
+            if known["ended_ms"] is not None:
+                return InvalidState("")
+            lasts = known["expires_ms"] and known["expires_ms"] - known["created_ms"]
+            asked = ("name", "permissions", "queues", "rate")
+            is_same = lasts == command.expires_in_ms and all(known[name] == wanted[name] for name in asked)
+            if not is_same or command.secret not in [secret for secret, _ in known["secrets"]]:
+                return Conflict("")
+            return self.shown(command.key)
+        if any(key["name"] == command.name and key["ended_ms"] is None for key in self.keys.values()):
+            return Conflict("")
+        if len(self.keys) >= limits.KEYS_MAX:
+            ended = [(key["ended_ms"], id) for id, key in self.keys.items() if key["ended_ms"] is not None]
+            if not ended:
+                return Backpressure("")
+            del self.keys[min(ended)[1]]
+        self.keys[command.key] = wanted
+        return self.shown(command.key)
+
+    def find(self, key: str) -> str | None:
+        if key in self.keys:
+            return key
+        named = [(one["ended_ms"] is None, one["ended_ms"], id) for id, one in self.keys.items() if one["name"] == key]
+        return max(named)[2] if named else None
+
+    def revoke(self, now: int, command: c.KeyRevoke) -> Any:
+        id = self.find(command.key)
+        if id is None:
+            return NotFound("")
+        if self.keys[id]["ended_ms"] is None:
+            self.keys[id] |= {"ended_ms": now, "revoked": True}
+        return self.shown(id)
+
+    def rotate(self, now: int, command: c.KeyRotate) -> Any:
+        id = self.find(command.key)
+        if id is None:
+            return NotFound("")
+        key = self.keys[id]
+        if key["ended_ms"] is not None:
+            return InvalidState("")
+        present = key["secrets"][0][0]
+        if present != command.secret:
+            old = [(present, now + command.keep_ms)] if command.keep_ms else []
+            key["secrets"] = [(command.secret, None), *old]
+        return self.shown(id)
+
+    def timers(self) -> list[tuple[int, bytes]]:
+        found = []
+        for id, key in self.keys.items():
+            times = [key["expires_ms"], *(until for _, until in key["secrets"])]
+            if key["ended_ms"] is None and any(times):
+                found.append((min(time for time in times if time), id.encode().ljust(16, b"\0")))
+        return found
+
+    def ring(self, now: int, id: bytes) -> None:
+        key = self.keys[id.rstrip(b"\0").decode()]
+        if key["expires_ms"] and key["expires_ms"] <= now:
+            key["ended_ms"] = now
+        else:
+            key["secrets"] = [(secret, until) for secret, until in key["secrets"] if not until or until > now]
+
+    def is_good(self, id: str) -> bool:
+        return id in self.keys and self.keys[id]["ended_ms"] is None
+
+    def note(self, now: int, command: c.Audited | c.AuditNote, what: str, answer: Any) -> None:
+        outcome = answer.code if isinstance(answer, TqError) else ""
+        self.notes = [note for note in self.notes if note[0] + limits.AUDIT_KEEP_MS > now]
+        self.notes = [*self.notes, (now, command.by, command.address, what, outcome)][-limits.AUDIT_ROWS_MAX :]
+
+    def shown(self, id: str) -> dict[str, Any]:
+        key = dict(self.keys[id])
+        untils = [until for _, until in key.pop("secrets") if until]
+        return key | {"old_secret_until_ms": untils[0] if untils else None}

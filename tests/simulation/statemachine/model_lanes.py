@@ -1,0 +1,187 @@
+"""Limits of keys in the naive model: asked of all tasks, whenever somebody wants to know."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.simulation.statemachine.model_rates import Bucket
+from tq import limits
+from tq.model.enums import ENDS, State
+from tq.model.rates import Rate, parse
+from tq.model.task_spec import Spec
+from tq.store import keys
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+Key = tuple[str, str, str]  # kind, queue, key
+
+
+class Lanes:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.said: dict[Key, int | str] = {}
+        self.used: dict[Key, int] = {}
+        self.buckets: dict[Key, Bucket] = {}
+        self.timed: dict[str, tuple[bytes, int]] = {}  # unique for a time: the first task, until when
+        self.rings: set[tuple[int, bytes]] = set()
+        self.waiting: dict[object, tuple[bytes, int]] = {}  # debounced: who waits, since when the first one did
+        self.heirs: dict[bytes, bytes] = {}  # who was replaced: the first of those that were in a row
+        self.runs: dict[bytes, bytes] = {}  # the same of those that are not replaced, too
+        self.lasts: dict[bytes, bytes] = {}  # by that one
+
+    # ---- who may start -----------------------------------------------------------------------------
+
+    def is_free(self, task: Task) -> bool:
+        return self.has_turn(task) and all(self.is_open(key) for key in keys_of(task.spec))
+
+    def has_turn(self, task: Task) -> bool:
+        order = task.spec.order_key
+        if order is None:
+            return True
+        same = [
+            other.turn
+            for other in self.model.tasks.values()
+            if other.spec.order_key == order and other.spec.queue == task.spec.queue and other.turn is not None
+        ]
+        return task.turn == min(same)
+
+    def is_open(self, key: Key) -> bool:
+        kind, queue, _ = key
+        settings = self.model.settings(queue)
+        if kind == "slots":
+            running = [t for t in self.model.tasks.values() if t.state is State.RUNNING and key in keys_of(t.spec)]
+            return len(running) < int(self.said.get(key) or settings.get("key_concurrency") or 1)
+        rate = self.rate(key)
+        return rate is None or self.bucket(key).free(self.model.time, rate) > 0
+
+    def rate(self, key: Key) -> Rate | None:
+        text = self.said.get(key) or self.model.settings(key[1]).get("key_rate")
+        return parse("rate", text) if text else None
+
+    def bucket(self, key: Key) -> Bucket:
+        return self.buckets.setdefault(key, Bucket())
+
+    def shown(self) -> set[bytes]:
+        """Pending tasks that could be granted now, of those with equal keys, type and priority only the first."""
+        first: dict[object, Task] = {}
+        for task in self.model.tasks.values():
+            if task.state is State.PENDING and self.is_free(task):
+                own = keys_of(task.spec)
+                lane = (own, task.spec.type, bool(task.spec.inputs), task.spec.priority) if own else task.spec.id
+                if lane not in first or task.entered < first[lane].entered:
+                    first[lane] = task
+        return {task.spec.id for task in first.values()}
+
+    # ---- unique for a time -------------------------------------------------------------------------
+
+    def first(self, key: str) -> bytes | None:
+        id, until = self.timed.get(key, (b"", 0))
+        return id if until > self.model.time else None
+
+    def hold(self, spec: Spec) -> None:
+        if spec.unique is not None and spec.unique_ms is not None:
+            until = self.model.time + spec.unique_ms
+            self.timed[spec.unique[0]] = (spec.id, until)
+            self.rings.add((until, keys.hashed(spec.unique[0])[:16]))
+
+    # ---- debounce ----------------------------------------------------------------------------------
+
+    def due(self, spec: Spec) -> int:
+        assert spec.debounce is not None
+        _, wait, at_most = spec.debounce
+        _, since = self.waiting.get(debounced(spec), (b"", self.model.time))
+        due = self.model.time + wait
+        return min(due, since + at_most) if at_most else due
+
+    def take_place(self, spec: Spec) -> bytes | None:
+        """Of which task."""
+        former, since = self.waiting.get(debounced(spec), (None, self.model.time))
+        self.waiting[debounced(spec)] = (spec.id, since)
+        if former is not None:
+            self.runs[former] = self.runs.get(former, former)
+            self.runs[spec.id] = self.heirs[former] = self.runs[former]
+            self.lasts[self.runs[former]] = spec.id
+        return former
+
+    def over(self, task: Task) -> None:
+        if task.spec.debounce is not None and self.waiting.get(debounced(task.spec), (b"",))[0] == task.spec.id:
+            del self.waiting[debounced(task.spec)]
+
+    def heir(self, id: bytes) -> bytes:
+        return self.lasts[self.heirs[id]] if id in self.heirs else id
+
+    # ---- what happens to tasks ---------------------------------------------------------------------
+
+    def say(self, spec: Spec) -> None:
+        for key, number in numbers_of(spec):
+            if number and self.said.get(key) != number:
+                self._say(key, number)
+
+    def pending(self, task: Task) -> None:
+        if task.turn is None:
+            task.turn = (self.model.index, self.model.ordinal)
+            for key, number in numbers_of(task.spec):
+                if number and not self.said.get(key):
+                    self._say(key, number)
+
+    def _say(self, key: Key, number: int | str) -> None:
+        self.said[key], self.used[key] = number, self.model.time
+        self.set_rate(key[1])
+
+    def set_rate(self, queue: str) -> None:
+        """Its keys may have others."""
+        for key, bucket in self.buckets.items():
+            if key[1] == queue and (rate := self.rate(key)) is not None:
+                bucket.take_over(self.model.time, rate)
+
+    def start(self, task: Task) -> None:
+        for key in keys_of(task.spec):
+            self._take(key, 1)
+
+    def stop(self, task: Task) -> None:
+        for key in keys_of(task.spec):
+            if key[0] == "slots":
+                self.used[key] = self.model.time
+
+    def give_back(self, task: Task) -> None:
+        for key in keys_of(task.spec):
+            if key[0] == "rate":
+                self._take(key, -1)
+
+    def _take(self, key: Key, count: int) -> None:
+        self.used[key] = self.model.time
+        rate = self.rate(key) if key[0] == "rate" else None
+        if rate is not None:
+            self.bucket(key).take(self.model.time, rate, count)
+
+    def forget(self) -> None:
+        """What nobody has used for long."""
+        for key in list(self.said):
+            tasks = [task for task in self.model.tasks.values() if task.state not in ENDS and key in keys_of(task.spec)]
+            is_busy = any(
+                (task.state is State.PENDING and self.has_turn(task))
+                or (task.state is State.RUNNING and key[0] == "slots")
+                for task in tasks
+            )
+            if not is_busy and self.used[key] + limits.TOMBSTONE_KEEP_MS_DEFAULT <= self.model.time:
+                del self.said[key]
+
+
+def numbers_of(spec: Spec) -> list[tuple[Key, int | str]]:
+    found: list[tuple[Key, int | str]] = []
+    if spec.concurrency_key is not None:
+        found.append((("slots", spec.queue, spec.concurrency_key[0]), spec.concurrency_key[1]))
+    if spec.rate_key is not None:
+        found.append((("rate", spec.queue, spec.rate_key[0]), spec.rate_key[1]))
+    return found
+
+
+def keys_of(spec: Spec) -> tuple[Key, ...]:
+    return tuple([key for key, _ in numbers_of(spec)])
+
+
+def debounced(spec: Spec) -> object:
+    """What those have in common of which one takes the place of another."""
+    assert spec.debounce is not None
+    return spec.queue, spec.type, spec.debounce[0]

@@ -1,0 +1,70 @@
+"""Notes in the naive model (``model.py``): a dict of values, and one of who was counted."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tq.statemachine import key_values
+from tq.statemachine.commands import Note
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model
+
+
+class Notes:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.notes: dict[str, tuple[int, int, Any]] = {}  # -> (end, index, value or number)
+        self.ranks: dict[str, int] = {}
+        self.places: dict[tuple[str, str], tuple[int, int]] = {}  # (key, member) -> (end, place)
+
+    def change(self, what: int, key: str, body: Any, ttl: int, rank: int | None = None) -> int:
+        end, index = self.model.time + ttl, self.model.index
+        known = self.notes.get(key)
+        if what == Note.SET:
+            if known and rank is not None and self.ranks.get(key, 0) > rank:
+                return 2
+            self.notes[key] = (end, index, body)
+            self.ranks[key] = rank or 0
+        elif what == Note.REMOVE:
+            self.notes.pop(key, None)
+        elif what == Note.KEEP and known:
+            self.notes[key] = (end, index, known[2])
+        elif what == Note.COUNT:
+            if (key, body) in self.places:
+                return self.places[key, body][1] if known else 0
+            place = 1 + (known[2] if known and isinstance(known[2], int) else 0)
+            self.notes[key] = (end, index, place)
+            self.ranks[key] = 0
+            self.places[key, body] = (end, place)
+            return place
+        return 1 if known else 0
+
+    def expire(self, limit: int) -> int:
+        """Those that ended at the same time go in an order of the machine's own."""
+        due = sorted(
+            [(row[0], key) for key, row in self.notes.items()] + [(row[0], key) for key, row in self.places.items()],
+            key=lambda row: (row[0], _name(row[1])),
+        )
+        due = [key for end, key in due if end <= self.model.time][:limit]
+        for key in due:
+            (self.notes if isinstance(key, str) else self.places).pop(key)  # type: ignore[attr-defined]
+        return len(due)
+
+
+def _name(key: str | tuple[str, str]) -> bytes:
+    return b"".join(map(keys.hashed, [key] if isinstance(key, str) else key))
+
+
+def check(txn: ReadTxn, model: Model) -> None:
+    """The machine has the same ones, and an end for each."""
+    known = {
+        key: (row[1], row[2] if isinstance(row[2], bytes) else b"%d" % row[2]) for key, row in model.notes.notes.items()
+    }
+    assert {key: key_values.read(txn, key) for key in known} == known
+    count = len(known) + len(model.notes.places)
+    for prefix in (keys.NOTES, keys.NOTE_ENDS):
+        assert len(txn.scan(Table.KEYS, prefix, keys.after(prefix), count + 1)) == count

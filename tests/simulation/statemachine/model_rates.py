@@ -1,0 +1,100 @@
+"""Limits of queues in the naive model: a rate is a list of starts, each at the moment
+from which on nothing is owed for it."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from typing import TYPE_CHECKING
+
+from tq.model.enums import State
+from tq.model.rates import Rate, parse
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+ANY = 10**9
+
+
+class Bucket:
+    """``owed``: ms for which starts were taken in advance, at ``time``."""
+
+    def __init__(self) -> None:
+        self.owed = Fraction(0)
+        self.time = 0
+
+    def at(self, now: int) -> Fraction:
+        return max(Fraction(0), self.owed - (now - self.time))
+
+    def take(self, now: int, rate: Rate, count: int) -> None:
+        self.owed, self.time = max(-Fraction(now), self.at(now) + count * interval(rate)), now
+
+    def take_over(self, now: int, rate: Rate) -> None:
+        """Another rate: no more is owed than for its burst."""
+        self.owed, self.time = min(self.owed - (now - self.time), rate.burst * interval(rate)), now
+
+    def free(self, now: int, rate: Rate) -> int:
+        return int(rate.burst - self.at(now) / interval(rate)) if self.at(now) < rate.burst * interval(rate) else 0
+
+
+def interval(rate: Rate) -> Fraction:
+    """In ms, of whole ns."""
+    return Fraction(-(-rate.per_ms * 1_000_000 // rate.starts), 1_000_000)
+
+
+class Gates:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.buckets: dict[str, Bucket] = {}
+        self.waits: dict[str, int] = {}  # queue -> when its timer rings
+
+    def free(self, queue: str) -> int:
+        settings = self.model.settings(queue)
+        free = ANY
+        if "concurrency" in settings:
+            running = [t for t in self.model.tasks.values() if t.state is State.RUNNING and t.spec.queue == queue]
+            free = max(0, settings["concurrency"] - len(running))
+        if "rate" in settings:
+            free = min(free, self.bucket(queue).free(self.model.time, parse("rate", settings["rate"])))
+        return free
+
+    def bucket(self, queue: str) -> Bucket:
+        return self.buckets.setdefault(queue, Bucket())
+
+    def start(self, task: Task, count: int = 1) -> None:
+        queue = task.spec.queue
+        if rate := self.model.settings(queue).get("rate"):
+            self.bucket(queue).take(self.model.time, parse("rate", rate), count)
+
+    def give_back(self, task: Task) -> None:
+        self.start(task, -1)
+
+    def set_rate(self, queue: str, rate: str | None) -> None:
+        self.waits.pop(queue, None)
+        if rate is None:
+            self.buckets.pop(queue, None)
+        else:
+            self.bucket(queue).take_over(self.model.time, parse("rate", rate))
+
+    # ---- timers: one for each queue whose rate holds up tasks ---------------------------------------
+
+    def wait(self) -> None:
+        if not any("rate" in settings for settings in self.model.queues.values()):
+            return
+        ready = {self.model.tasks[id].spec.queue for id in self.model.lanes.shown()}
+        for queue, settings in self.model.queues.items():
+            rate = parse("rate", settings["rate"]) if "rate" in settings else None
+            if (
+                rate
+                and queue in ready
+                and queue not in self.waits
+                and not self.bucket(queue).free(self.model.time, rate)
+            ):
+                bucket = self.bucket(queue)
+                at = bucket.time + bucket.owed - (rate.burst - 1) * interval(rate)
+                self.waits[queue] = -(-at.numerator // at.denominator)
+
+    def timers(self) -> list[tuple[int, bytes]]:
+        return [(time, self.model.queue_id(queue)) for queue, time in self.waits.items()]
+
+    def ring(self, id: bytes) -> None:
+        del self.waits[next(queue for queue in self.waits if self.model.queue_id(queue) == id)]

@@ -1,0 +1,73 @@
+"""Fair keys in the naive model: rounds, in which each key has one task."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tq.model.enums import State
+from tq.model.task_spec import Spec
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+FIRST = 1 << 20
+
+
+class Turns:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+        self.numbers: dict[str, int] = {}  # queues with fair keys, and the next place within a round
+        self.now: dict[tuple[str, int], int] = {}  # the round of a queue and priority
+        self.passed: dict[str, int] = {}  # tasks granted while one has waited for too long
+        self.last: dict[tuple[str, int, str | None], int] = {}  # of a key
+
+    def submit(self, spec: Spec) -> None:
+        if spec.fair_key is not None:
+            self.numbers.setdefault(spec.queue, FIRST)
+
+    def place(self, task: Task) -> tuple[int, int] | None:
+        spec, model = task.spec, self.model
+        if spec.queue not in self.numbers:
+            return None
+        line = (spec.queue, spec.priority)
+        if line not in self.now:
+            task.state = State.WAITING  # it is not in line yet
+            shown = [model.tasks[id] for id in model.lanes.shown()]
+            rounds = [other.entered[0] for other in shown if (other.spec.queue, other.spec.priority) == line]
+            self.now[line] = min(rounds, default=model.index)
+            self.last[*line, None] = model.index - 1
+        last = self.last.get((*line, spec.fair_key), -1)
+        round_ = self.last[*line, spec.fair_key] = max(self.now[line], last + 1)
+        self.numbers[spec.queue] += 1
+        return round_, self.numbers[spec.queue] - 1
+
+    def start(self, task: Task) -> None:
+        line = (task.spec.queue, task.spec.priority)
+        if line in self.now:
+            self.now[line] = max(task.entered[0], self.now[line])
+
+    # ---- who has waited for long -------------------------------------------------------------------
+
+    def late(self, ready: list[Task], queues: list[str]) -> Task | None:
+        """Counts this grant to ``ready``, who could have it; the one that has it for its age, if it is the tenth."""
+        found = None
+        for queue in queues:
+            wait_max = self.model.settings(queue).get("wait_max_ms")
+            heads: dict[object, Task] = {}
+            for task in sorted([task for task in ready if task.spec.queue == queue], key=lambda task: task.entered):
+                heads.setdefault((task.spec.type, bool(task.spec.inputs), task.spec.priority), task)
+            oldest = min(heads.values(), key=lambda task: (task.ready_since, task.entered), default=None)
+            if wait_max is None or oldest is None or self.model.time - oldest.ready_since <= wait_max:
+                self.passed.pop(queue, None)
+                continue
+            self.passed[queue] = self.passed.get(queue, 0) + 1
+            if self.passed[queue] >= 10 and found is None:
+                found = oldest
+                del self.passed[queue]
+        return found
+
+    def forget(self, queue: str) -> None:
+        """Nothing had the queue any more."""
+        del self.numbers[queue]
+        self.now = {line: now for line, now in self.now.items() if line[0] != queue}
+        self.last = {key: last for key, last in self.last.items() if key[0] != queue}

@@ -1,0 +1,103 @@
+"""What tasks did is undone, in the naive model, and what that rules out."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tq import limits
+from tq.errors import InvalidState, TqError
+from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.task_spec import ON_DONE, Spec, encode
+from tq.statemachine import commands as c
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+
+class Undos:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+
+    def spec(self, undo: Spec, id: bytes, before: bytes | None) -> Spec:
+        """The task as it is submitted."""
+        model = self.model
+        known = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys()
+        after = {id, *[other for other, _on in undo.depends_on if other in known]} | ({before} if before else set())
+        return undo._replace(depends_on=tuple((one, ON_DONE) for one in sorted(after)), inputs=((id, ""),))
+
+    def plan(self, task: Task, *, was_cut_off: bool) -> None:
+        if not task.undos or task.is_undone:
+            return
+        wait = limits.LEASE_MS_DEFAULT if was_cut_off else 0
+        if not self._is_over(task):
+            own = task.rules.undo_after_ms
+            wait = max(wait, limits.DAY_MS if own is None else own)
+        if wait:
+            task.undo_at = self.model.time + wait
+        else:
+            self.begin(task)
+
+    def begin(self, task: Task) -> None:
+        task.undo_at, task.is_undone = None, True
+        task.undos_left = task.undos_left or sorted(task.undos, reverse=True)
+        self.model.groups.works.append(("undo", task.spec.id, [], None))
+
+    def hasten(self, task: Task) -> None:
+        if task.undo_at is None or task.is_undone or self._is_over(task):
+            return
+        assert task.ended is not None
+        noticed = task.ended + limits.LEASE_MS_DEFAULT
+        if task.timed_out == task.ended and noticed > self.model.time:
+            task.undo_at = noticed
+        else:
+            self.begin(task)
+
+    def go_on(self, id: bytes) -> None:
+        model, task = self.model, self.model.tasks[id]
+        before = self.last(task)
+        for number in list(task.undos_left):
+            undo = task.undos[number]
+            outcome, _, there, _ = model.submit(c.Submit([encode(self.spec(undo, id, before))]))[0]
+            if outcome == SubmitOutcome.QUEUE_FULL:
+                assert task.ended is not None
+                task.undo_at = model.time + min(max((model.time - task.ended) // 10, 1_000), 60_000)
+                return
+            if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
+                before, task.undos[number] = there, undo._replace(id=there)
+            else:
+                task.refused.add(number)
+                del task.undos[number]
+            task.undos_left.remove(number)
+
+    def last(self, task: Task) -> bytes | None:
+        """Of those that were submitted."""
+        done = [undo.id for number, undo in sorted(task.undos.items()) if number not in task.undos_left]
+        return done[0] if done and done[0] in self.model.tasks else None
+
+    def is_owed(self, task: Task) -> bool:
+        return task.undo_at is not None or bool(task.undos_left)
+
+    def blocked(self, task: Task, rows: list[int]) -> TqError | None:
+        """Whether a new task can take over these rows."""
+        undone = task.undos.keys() | task.refused
+        is_owed = self.is_owed(task)
+        heir = task
+        while heir.heir in self.model.tasks:
+            heir = self.model.tasks[heir.heir]
+        if (
+            (is_owed and (task.is_undone or self._is_over(task)))
+            or (task.is_undone and undone & set(rows))
+            or (heir is not task and (heir.state not in ENDS or self.is_owed(heir)))
+            or (is_owed and undone - set(rows))
+        ):
+            return InvalidState("")
+        return None
+
+    def hand_on(self, task: Task, heir: Task, rows: list[int]) -> None:
+        heir.undos = {number: task.undos[row] for number, row in enumerate(rows) if row in task.undos}
+        if heir.undos and not task.is_undone:
+            task.undo_at, task.is_undone, task.heir = None, True, heir.spec.id
+
+    @staticmethod
+    def _is_over(task: Task) -> bool:
+        return task.state is State.CANCELLED or task.reason in ("permanent", "deadline")

@@ -1,0 +1,140 @@
+"""Functions that wait, and promises, in the naive model. Who would wait for ever is not looked for here:
+``tests/unit/statemachine/durable/test_suspend.py`` has that."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
+from tq.model.enums import ENDS, FAIL, SettleOutcome, State, SubmitOutcome
+from tq.model.task_spec import Spec, parse
+from tq.statemachine import commands as c
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+YEAR = 365 * 86_400_000
+EARLY = 30 * 86_400_000
+
+
+def is_same_promise(known: Spec | None, spec: Spec) -> bool:
+    """Another payload or other options make no other one."""
+    named = None if known is None else (known.promise, known.type, known.queue)
+    return spec.promise and named == (True, spec.type, spec.queue)
+
+
+class Waits:
+    def __init__(self, model: Model) -> None:
+        self.model = model
+
+    # ---- functions ---------------------------------------------------------------------------------
+
+    def wait(self, task: Task, body: Any) -> None:
+        model = self.model
+        items, until, is_further, *_more = body
+        if task.cancelling:
+            self.abandon(task, body, limits.CANCEL_GRACE_MS_DEFAULT)
+            task.closed.add(task.fence)
+            model.release(task, "cancelled")
+            return
+        if not is_further and task.attempt >= task.rules.retry.attempts_max:
+            task.closed.add(task.fence)
+            model.fail(task, "failed")
+            return
+        model.lanes.stop(task)
+        task.session = task.timeout = None
+        task.attempt -= is_further
+        task.awaited = (task.fence, body)
+        task.since = model.edges.place()
+        known = [id for id, _is_own in items if model.edges.item(id) is not None]
+        gone = len(known) < len(items)
+        task.asks = {id for id, _is_own in items if id in task.asks or id in known}
+        for id in known:
+            model.edges.item(id).has_children = True
+        task.wakes = {id for id in known if model.edges.item(id).state not in ENDS}
+        task.state, task.reason, task.due = State.WAITING, "asleep", until
+        if gone or len(task.wakes) < len(set(known)) or (until is not None and until <= model.time):
+            self.wake(task)
+
+    def wake(self, task: Task) -> None:
+        """Where it would be if it had become pending with its last grant."""
+        task.reason, task.wakes = None, set()
+        index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
+        self.model.pending(task, (index, (1 << 31) + ordinal))
+
+    def abandon(self, task: Task, body: Any, grace: int) -> None:
+        """It ends, and what is its own with it."""
+        own = [id for id, is_own in body[0] if is_own]
+        for more in body[3:]:
+            own += more
+        if own:
+            self.model.groups.works.append(("abandon", b"", own, (task.created, grace)))
+
+    def leave(self, task: Task, grace: int) -> None:
+        """Also if it was woken, and has not run since."""
+        if task.awaited is not None and task.awaited[0] == task.fence:
+            self.abandon(task, task.awaited[1], grace)
+
+    def abandoned(self, id: bytes, since: int, grace: int) -> None:
+        model = self.model
+        item = model.edges.item(id)
+        if item is None or item.state in ENDS or item.created < since or model.groups.home(id) is not None:
+            return
+        for other in model.tasks.values():
+            if other.state is State.WAITING and (id in other.wakes or {(id, 0), (id, 2)} & other.undecided):
+                return
+        if id in model.tasks:
+            for parent, _on in sorted(item.undecided):
+                model.groups.works.append(("abandon", b"", [parent], (since, grace)))
+        model.cancel(id, grace)
+
+    # ---- promises ----------------------------------------------------------------------------------
+
+    def ask(self, task: Task) -> None:
+        model, rules = self.model, task.rules
+        task.state, task.reason = State.WAITING, "unanswered"
+        task.expires = model.time + (YEAR if rules.expires_in_ms is None else rules.expires_in_ms)
+        task.deadline = None if rules.deadline_ms is None else model.time + rules.deadline_ms
+
+    def settle(self, command: c.Settle) -> Any:
+        model, promise = self.model, command.promise
+        outcome, body = command.answer
+        id = promise
+        is_new = False
+        if len(promise) != limits.ID_BYTES:
+            spec = parse(promise)
+            id = spec.id
+            if not spec.promise:
+                return InvalidRequest("")
+            known = model.tasks.get(id)
+            if known is not None and (known.spec.type, known.spec.queue) != (spec.type, spec.queue):
+                return Conflict("")
+            if known is None and id not in model.tombstones:
+                item = model.submit(c.Submit([promise]))[0]
+                if item[0] != SubmitOutcome.CREATED:
+                    return item[3] or Conflict("")
+                is_new = True
+        task = model.tasks.get(id)
+        if task is None:
+            return NotFound("")
+        if task.reason != "unanswered":
+            return self._again(task, outcome, body)
+        if outcome == FAIL:
+            task.history.append((task.fence, 0, "failed"))
+            model.end(task, State.DEAD, "permanent")
+        else:
+            model.complete(task, body)
+        if is_new:
+            task.kept_until, task.result_until = model.time + EARLY, None
+        task.answer = [outcome, body]
+        return [SettleOutcome.APPLIED, task.state]
+
+    @staticmethod
+    def _again(task: Task, outcome: int, body: Any) -> Any:
+        if not task.spec.promise or task.answer is None or task.state not in (State.COMPLETED, State.DEAD):
+            return InvalidState("")
+        if task.reason == "deadline":
+            return InvalidState("")
+        is_same = task.answer == [outcome, body] or (task.answer[0] == outcome != FAIL and task.result is None)
+        return [SettleOutcome.ALREADY, task.state] if is_same else Conflict("")

@@ -1,0 +1,75 @@
+"""Each rule of the contract, told by a script: blocks of ``commands / ---- / expected`` in scripts/*.txt.
+
+The language is in ``language.py``. The real machine answers; the naive model runs beside it and must agree, so an
+expected text can be wrong only where both are. After a change that is meant,
+``pytest tests/simulation/statemachine --rewrite`` writes what the machine says now: read the diff.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.statemachine.harness import START_MS, Pair
+from tests.simulation.statemachine.language import Reader, duration_ms
+from tests.simulation.statemachine.rendering import Printer
+from tq.model import cbor
+from tq.statemachine.commands import Op
+
+SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
+QUESTIONS = ("show", "history", "counts", "names", "keys", "audit", "crons")
+WITHOUT = {Op.SETTINGS_SET, Op.DEPENDENTS_STEP}
+"""What leaders say, each with tests of its own."""
+
+
+def run(text: str) -> tuple[str, Pair]:
+    """The script with what the machine says in place of what was expected; and who said it."""
+    pair = Pair()
+    reader, printer = Reader(START_MS), Printer(pair)
+    out: list[str] = []
+    for paragraph in text.strip("\n").split("\n\n"):
+        if all(line.startswith("#") for line in paragraph.splitlines()):
+            out.append(paragraph)
+            continue
+        asked, _, _expected = paragraph.partition("\n----")
+        said = block(asked, pair, reader, printer)
+        out.append("\n".join([asked, "----", *said]))
+    return "\n\n".join(out) + "\n", pair
+
+
+def block(asked: str, pair: Pair, reader: Reader, printer: Printer) -> list[str]:
+    lines = [line for line in asked.splitlines() if not line.startswith("#")]
+    if lines and (step := re.fullmatch(r"([+-])(\w+)", lines[0])):
+        lines.pop(0)
+        pair.time_ms += duration_ms(step[2]) * (1 if step[1] == "+" else -1)
+    if lines and lines[0].split()[0] in QUESTIONS:
+        return [answer for line in lines for answer in printer.question(line)]
+    if lines == ["restart"]:
+        pair.restart()
+        return ["ok"]
+    if not lines:
+        return [printer.clock()]
+    commands = [reader.command(line) for line in lines]
+    applied = pair.apply(commands)
+    reader.remember(applied.granted)
+    pair.check()
+    return printer.entry(commands, applied)
+
+
+@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+def test_script(path: Path, request: pytest.FixtureRequest) -> None:
+    text = path.read_text()
+    assert text.startswith("# "), "a script begins with its rule, in a sentence"
+    said, _ = run(text)
+    if request.config.getoption("--rewrite", default=False):
+        path.write_text(said)
+    assert said == path.read_text()
+
+
+def test_each_command_has_a_script() -> None:
+    entries = [raw for path in SCRIPTS for _, raw in run(path.read_text())[1].entries]
+    told = {Op(command[0]) for raw in entries for command in cbor.loads_entry(raw)[2]}
+    missing = [op.name for op in Op if op not in told | WITHOUT]
+    assert not missing, f"{', '.join(missing)}: tell the rule in tests/simulation/statemachine/scripts/"

@@ -1,0 +1,147 @@
+"""As ``wild.py``, of format 3: workflows, whose rules are others from format 4 on. ``woven_states.txt`` was written by
+
+PYTHONPATH=<tree of 25ce1269> python tests/simulation/statemachine/woven.py >
+tests/simulation/statemachine/woven_states.txt
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import cbor2
+
+from tests.simulation.statemachine.wild import DAY_MS, OPERATIONS, QUEUES, SESSIONS, TYPES, Wild, states
+
+SEEDS = range(16)
+RECENT = 40
+
+
+class Woven(Wild):
+    """Tasks, and groups of them, that name each other. Mostly sensible."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self._ids: list[bytes] = []
+        self._groups: list[bytes] = []
+
+    def entry(self) -> bytes:
+        self._time_ms += self.pick(0, 1, 1, 999, 5_000, 60_000, -3_000, DAY_MS // 8)
+        return cbor2.dumps([3, self._time_ms, [self.command() for _ in range(1 + self.below(4))]])
+
+    def command(self) -> Any:
+        return self.pick(
+            self.submit, self.submit, self.gather, self.gather, self.gather, self.grow, self.open, self.claim, self.claim, self.claim,
+            self.claim, self.report, self.report, self.report, self.report, self.follow, self.follow, self.lease, self.cancel,
+            self.advance, self.advance, self.advance, self.again, self.again, self.job, self.step, self.settings, self.queue, self.told,
+        )()  # fmt: skip
+
+    # ---- what there is --------------------------------------------------------------------------------
+
+    def known(self) -> bytes:
+        """A task or group, mostly one of the last."""
+        ids = self._groups if self._groups and self.below(3) == 0 else self._ids
+        return ids[-1 - self.below(min(len(ids), self.pick(5, RECENT)))] if ids else bytes(16)
+
+    def new_task(self, before: list[bytes]) -> bytes:
+        """before: others of the same submission."""
+        id = self.new_id()
+        options: dict[int, Any] = {1: "application/json"}
+        edges: dict[tuple[bytes, int], None] = {}
+        for _ in range(self.below(4) if self.below(2) else 0):
+            edges[before[-1] if before and self.below(2) else self.known(), self.pick(0, 0, 0, 1, 2)] = None
+        if edges:
+            options[13] = [list(edge) for edge in edges]
+            taken = list(dict.fromkeys([parent for parent, _on in edges]))
+            if self.below(2):
+                options[19] = [[parent, self.pick("", "x")] for parent in taken]
+        elif self.below(6) == 0:
+            options[22] = [self.pick("d", "e"), 5_000, self.pick(0, 7_000)]
+        elif self.below(6) == 0:
+            options[8] = [self.pick("u", "v"), self.pick(0, 1)]
+        for number, value in (
+            (7, [1, 0, 1_000, 0, 0]),
+            (12, self.pick(0, 5_000, 2 * DAY_MS)),
+            (5, 60_000),
+            (4, DAY_MS),
+            (14, "o"),
+        ):
+            if self.below(2 if number == 7 else 9) == 0:
+                options[number] = value
+        before.append(id)
+        return cbor2.dumps([id, self.pick(*TYPES), b"", self.pick(*QUEUES[:2]), 150, options])
+
+    def submit(self) -> list[Any]:
+        made: list[bytes] = []
+        specs = [self.new_task(made) for _ in range(1 + self.below(4))]
+        self._ids += made
+        return [1, specs, self.below(5) == 0]
+
+    def gather(self) -> list[Any]:
+        made: list[bytes] = []
+        rows: list[list[Any]] = []
+        specs = []
+        for _ in range(1 + self.below(2)):
+            first = len(made)
+            specs += [self.new_task(made) for _ in range(self.below(4))]
+            members = made[first:]
+            steps = [id for id in members if self.below(4) == 0]
+            members = [id for id in members if id not in steps]
+            if rows and self.below(2):
+                members.append(rows[-1][0])
+            rows.append([self.new_id(), "g", self.pick(None, None, 60_000), members, steps])
+        self._groups += [row[0] for row in rows]
+        for row in rows:
+            options = {13: [[row[0], self.pick(0, 2)]], 19: [[row[0], "all"]]}
+            behind = self.new_id()
+            specs.append(cbor2.dumps([behind, self.pick(*TYPES), b"", "default", 150, options]))
+            made.append(behind)
+        self._ids += made
+        return [32, specs, rows, None]
+
+    def grow(self) -> list[Any]:
+        made: list[bytes] = []
+        id, fence, _session = self.grant()
+        specs = [self.new_task(made) for _ in range(1 + self.below(2))]
+        self._ids += made
+        by = self.pick(None, [id, fence])
+        return [
+            32,
+            specs,
+            [[self._groups[-1] if self._groups and by is None else id, None, self.pick(None, 60_000), made, []]],
+            by,
+        ]
+
+    # ---- what becomes of it ---------------------------------------------------------------------------
+
+    def open(self) -> list[Any]:
+        return [2, self.pick(*SESSIONS), "w", [*TYPES, " inputs"], QUEUES[:2]]
+
+    def follow(self) -> list[Any]:
+        """Handlers leave their tasks to others."""
+        id, fence, session = self.grant()
+        return [5, session, [[id, fence, 6, [self.known(), self.pick("", "x")]]], 7]
+
+    def lease(self) -> list[Any]:
+        return self.over() if self.below(4) == 0 else super().lease()
+
+    def advance(self) -> list[Any]:
+        return [9, self.pick(0, 1, 2, 3, 4, 5, 6, 6, 7, 8, 9, 11, 12), self.pick(1, 3, 500, 500), self.below(1 << 32)]
+
+    def cancel(self) -> list[Any]:
+        return [8, [self.known()], self.pick(0, 5_000)]
+
+    def again(self) -> list[Any]:
+        ids = [self.known() for _ in range(1 + self.below(3))]
+        return self.pick([10, self.new_id(), ids, 0], [11, self.new_id(), ids], [31, self.new_id(), ids, 0])
+
+    def job(self) -> list[Any]:
+        found = [None] * 5 + [self.pick(None, None, [4, 8]), None, None, None, None, None, None]
+        return [12, self.pick(*OPERATIONS), self.below(2), found, self.pick(None, 5), 0]
+
+    def told(self) -> list[Any]:
+        return [30]
+
+
+if __name__ == "__main__":
+    for seed in SEEDS:
+        print(*states(seed, Woven))

@@ -1,0 +1,90 @@
+"""Machines with systemd and a clone of the repository, on which the commands of
+docs/deployment.md are run to the letter."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from tests.system.deploy.containers import ROOT, Podman, eventually
+
+PAGE = (ROOT / "docs" / "deployment.md").read_text()
+PREFIX = "tq-test-"
+NETWORK = "tq-test-machines"
+RUNS = "systemctl is-system-running"
+IMAGE = """
+FROM {base}
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends systemd dbus openssh-server openssh-client
+RUN ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519 && cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys \\
+    && echo 'StrictHostKeyChecking accept-new' > /etc/ssh/ssh_config.d/new.conf && systemctl enable ssh
+WORKDIR /srv/clone
+COPY pyproject.toml README.md LICENSE ./
+COPY tq tq
+COPY deploy deploy
+RUN {install}
+CMD ["/lib/systemd/systemd"]
+"""
+
+
+def blocks(heading: str) -> list[tuple[str, str]]:
+    """Each block of shell in a section of the page, and the words right before it."""
+    section = re.split(r"^## ", PAGE.partition(f"\n## {heading}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
+    return re.findall(r"((?:[^\n]+\n)*)\n?```sh\n(.*?)```", section, re.DOTALL)
+
+
+@contextmanager
+def machines(*names: str) -> Iterator[Machines]:
+    """Installed as for one node, and started."""
+    install = json.dumps(["sh", "-exc", blocks("Single node")[0][1]])
+    with Podman() as podman:
+        image = podman.build("localhost/tq-test-machine", IMAGE.format(base=podman.base(), install=install))
+        podman("network", "create", NETWORK)
+        started = Machines(podman, names)
+        try:
+            for name in names:
+                place = [f"--network={NETWORK}", f"--hostname={name}", f"--network-alias={name}"]
+                podman.start(f"{PREFIX}{name}", "--privileged", "--systemd=always", *place, image)
+            started.eventually(
+                "systemd runs on all", lambda: started.run(RUNS, *names).split() == ["running"] * len(names)
+            )
+            yield started
+        finally:
+            podman("network", "rm", "--force", "--time=0", NETWORK)
+
+
+class Machines:
+    def __init__(self, podman: Podman, names: Sequence[str]) -> None:
+        self.names = list(names)
+        self._podman = podman
+        self._exports = ""  # of the shell in which a reader goes on
+
+    def run(self, script: str, *names: str) -> str:
+        """In a clone of the repository, on these machines or the first."""
+        return "".join(
+            self._podman("exec", f"{PREFIX}{name}", "sh", "-ec", self._exports + script, timeout=120)
+            for name in names or self.names[:1]
+        )
+
+    def follow(self, heading: str, *, first: int = 0) -> None:
+        """The blocks of a section, each where the words before it say: "On each machine", "On `broker1`"."""
+        for words, script in blocks(heading)[first:]:
+            place = re.match(r"On `(\w+)`", words)
+            self._exports += "".join(re.findall(r"^export .*\n", script, re.MULTILINE))
+            self.run(script, *(self.names if words.startswith("On each") else [place[1]] if place else ()))
+
+    def lose(self, name: str) -> None:
+        self.names.remove(name)
+        self._podman("kill", "--signal=KILL", f"{PREFIX}{name}")
+
+    def status(self) -> str:
+        """What tq cluster-status says, also where that is no good news."""
+        return self.run("tq cluster-status 2>&1 || true")
+
+    def show(self, name: str, unit: str = "tq-broker") -> str:
+        """A property of a unit on the first machine."""
+        return self.run(f"systemctl show --value --property={name} {unit}").strip()
+
+    def eventually(self, what: str, look: Callable[[], bool]) -> None:
+        eventually(what, look, lambda: self.run("journalctl --no-pager --lines=60", *self.names))

@@ -1,0 +1,129 @@
+"""deploy/compose.yaml as it stands: what it starts works together, and goes on when the leader is killed.
+
+Grafana is left out: its image comes from a registry alone. What its dashboard asks is asked in test_prometheus.py.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.system.deploy.containers import ROOT, Podman, eventually, why_not
+
+pytestmark = [pytest.mark.skipif(why_not() is not None, reason=str(why_not())), pytest.mark.timeout(1_800)]
+
+SERVICES = [
+    name for name in yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"] if name != "grafana"
+]
+BROKERS = ("broker1", "broker2", "broker3")
+TASKS = 200
+CLIENT = f"""
+from tq import Client
+with Client() as client:
+    for number in range({TASKS}):
+        task = client.submit("echo", str(number).encode())
+        assert client.wait(task.id, timeout=60).result == str(number).encode()
+        print(number, flush=True)
+"""
+
+
+class Composition:
+    def __init__(self, podman: Podman) -> None:
+        self._podman = podman
+
+    def run(self, service: str, *command: str) -> str:
+        return self._podman("exec", container(service), *command)
+
+    def follow(self, *command: str) -> subprocess.Popen[str]:
+        return self._podman.follow("exec", container("worker"), *command)
+
+    def status(self) -> Any:
+        """By whichever broker runs."""
+        running = next(name for name in BROKERS if self._podman("ps", "--quiet", f"--filter=name={container(name)}"))
+        return json.loads(self.run(running, "tq", "cluster-status", "--output=json"))
+
+    def leader(self) -> str:
+        return next(node["id"] for node in self.status()["nodes"] if node["role"] == "leader")
+
+    def kill(self, service: str) -> None:
+        self._podman("kill", "--signal=KILL", container(service))
+
+    def check_health(self, service: str) -> None:
+        self._podman("healthcheck", "run", container(service))
+
+    def start(self, service: str) -> None:
+        self._podman("start", container(service))
+
+    def browse(self, url: str, header: str) -> str:
+        """From the machine that the containers are on: the status of the answer."""
+        options = [
+            "--silent",
+            "--output",
+            "/dev/null",
+            "--write-out",
+            "%{http_code}",
+            "--retry",
+            "10",
+            "--retry-connrefused",
+        ]
+        return self._podman.beside("curl", *options, "--header", header, url)
+
+    def eventually(self, what: str, look: Callable[[], bool]) -> None:
+        eventually(what, look, lambda: self._podman.compose("logs"))
+
+
+def container(service: str) -> str:
+    return f"tq_{service}_1"
+
+
+@pytest.fixture(scope="module")
+def composition() -> Iterator[Composition]:
+    with Podman() as podman:
+        images = {"TQ_IMAGE": podman.tq(), "PROMETHEUS_IMAGE": podman.prometheus()}
+        try:
+            podman.compose("up", "--detach", *SERVICES, **images)
+            composition = Composition(podman)
+            composition.eventually("all three nodes are there", lambda: composition.status()["may_lose"] == 1)
+            yield composition
+        finally:
+            podman.compose("down", "--volumes", "--timeout=1", **images)
+
+
+def test_a_client_goes_on_when_the_leader_is_killed(composition: Composition) -> None:
+    with composition.follow("python3", "-c", CLIENT) as client:
+        assert client.stdout is not None
+        for _ in range(20):
+            client.stdout.readline()
+        leader = composition.leader()
+        composition.kill(leader)
+        assert client.stdout.read().split()[-1] == str(TASKS - 1)
+    assert client.returncode == 0
+    assert composition.leader() != leader
+    composition.start(leader)
+    composition.eventually("it is back", lambda: composition.status()["may_lose"] == 1)
+
+
+def test_brokers_are_healthy(composition: Composition) -> None:
+    """By what the image says. Docker looks by itself; podman has systemd do it, which may be missing."""
+    composition.check_health("broker2")
+
+
+def test_the_page_is_for_who_has_a_key(composition: Composition) -> None:
+    """And for browsers on this machine alone."""
+    key = composition.run("broker1", "cat", "/etc/tq/broker1/admin.key").strip()
+    for said, status in (("", "401"), (f"Authorization: Bearer {key}", "200")):
+        assert composition.browse("http://127.0.0.1:8080/api/v1/queues", said) == status
+    assert composition.browse("http://127.0.0.1:8080/", "") == "303"
+
+
+def test_prometheus_sees_all_nodes(composition: Composition) -> None:
+    ask = "import urllib.request as r; print(r.urlopen('http://prometheus:9090/api/v1/query?query=sum(up)').read().decode())"
+    composition.eventually(
+        "three are up",
+        lambda: json.loads(composition.run("worker", "python3", "-c", ask))["data"]["result"][0]["value"][1] == "3",
+    )

@@ -1,0 +1,125 @@
+"""The manifests are valid, also for an older and a newer Kubernetes, and say what a
+cluster of brokers cannot do without."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+from cryptography import x509
+
+from tests.system.deploy.machines import blocks
+from tests.unit.cli.fake import FakeClient, run
+from tq import limits
+from tq.config import PeerEntry, load
+
+MANIFESTS = Path(__file__).parents[3] / "deploy" / "kubernetes"
+DOCUMENTS = {
+    f"{document['kind']} {document['metadata']['name']}": document
+    for file in sorted(MANIFESTS.glob("*.yaml"))
+    for document in yaml.safe_load_all(file.read_text())
+}
+COMMANDS = [line for _words, script in blocks("Kubernetes") for line in script.splitlines()]
+
+
+@pytest.mark.parametrize("version", ["1.29", "1.35"])
+@pytest.mark.parametrize("name", DOCUMENTS)
+def test_it_is_valid(name: str, version: str) -> None:
+    kubernetes_validate.validate(DOCUMENTS[name], version, strict=True)
+
+
+def test_nodes_find_each_other_before_one_is_ready() -> None:
+    brokers, service = DOCUMENTS["StatefulSet tq"]["spec"], DOCUMENTS["Service tq"]["spec"]
+    assert brokers["podManagementPolicy"] == "Parallel"
+    assert brokers["serviceName"] == "tq"
+    assert service["clusterIP"] == "None"
+    assert service["publishNotReadyAddresses"] is True
+
+
+def test_one_node_at_a_time_is_taken_away_and_has_time_to_stop() -> None:
+    assert DOCUMENTS["PodDisruptionBudget tq"]["spec"]["maxUnavailable"] == 1
+    brokers = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]
+    assert brokers["terminationGracePeriodSeconds"] * 1_000 > 2 * limits.GRACEFUL_STOP_MS
+
+
+def test_no_two_brokers_share_a_machine() -> None:
+    template = DOCUMENTS["StatefulSet tq"]["spec"]["template"]
+    (rule,) = template["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert rule["topologyKey"] == "kubernetes.io/hostname"
+    assert rule["labelSelector"]["matchLabels"] == template["metadata"]["labels"]
+
+
+def test_the_docs_change_the_number_of_brokers_in_the_manifest() -> None:
+    """The next ``kubectl apply`` would undo a ``kubectl scale`` and delete voters."""
+    assert not [command for command in COMMANDS if command.startswith("kubectl scale")]
+    (replaced,) = re.findall(r"sed -i 's/replicas: \d/(replicas: \d)/'", "\n".join(COMMANDS))
+    assert (MANIFESTS / "broker.yaml").read_text().count(replaced) == 1
+
+
+def test_brokers_may_bootstrap_only_during_the_documented_first_start(tmp_path: Path) -> None:
+    (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
+    maps = {"tq": DOCUMENTS["ConfigMap tq"]["data"]}
+    (file := tmp_path / "broker.toml").write_text('[cluster]\nbootstrap = "true"\n')
+
+    def bootstrap() -> str:
+        environ: dict[str, str] = {}
+        for source in (one["configMapRef"] for one in broker["envFrom"]):
+            environ |= maps.get(source["name"], {}) if source.get("optional") else maps[source["name"]]
+        return load(file, environ).config.cluster.bootstrap
+
+    at_each_apply = []
+    for command in COMMANDS:
+        match command.split():
+            case ["kubectl", "create", "configmap", name, "--from-literal", literal]:
+                maps[name] = dict([literal.split("=")])
+            case ["kubectl", "delete", "configmap", name]:
+                del maps[name]
+            case ["kubectl", "apply", *_]:
+                at_each_apply.append(bootstrap())
+    assert at_each_apply == ["true", "false"]
+
+
+def test_no_node_is_killed_for_want_of_a_leader() -> None:
+    (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
+    assert broker["livenessProbe"]["httpGet"]["path"] == "/health/live"
+    assert broker["readinessProbe"]["httpGet"]["path"] == "/health/ready"
+
+
+def test_secrets_are_files() -> None:
+    assert not [name for name in DOCUMENTS if name.startswith("Secret ")]
+    for name, document in DOCUMENTS.items():
+        assert "secretKeyRef" not in str(document), name
+
+
+def containers() -> list[Any]:
+    workloads = [document for document in DOCUMENTS.values() if "template" in document.get("spec", {})]
+    return [one for document in workloads for one in document["spec"]["template"]["spec"]["containers"]]
+
+
+def test_containers_may_do_little() -> None:
+    for container in containers():
+        assert container["securityContext"]["allowPrivilegeEscalation"] is False
+        assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+
+
+def test_a_pod_that_no_file_names_joins_by_its_own_name(tmp_path: Path) -> None:
+    """All pods have the files of the first; the command is the one at the top of the manifest."""
+    (line,) = re.findall(r"tq config init cluster (.*)", (MANIFESTS / "broker.yaml").read_text())
+    options = [
+        option.replace(braces, str(number))
+        for option, braces, first, last in re.findall(r"(\S+({(\d)\.\.(\d)})\S+)", line)
+        for number in range(int(first), int(last) + 1)
+    ]
+    assert run(FakeClient(), "config", "init", str(tmp_path), *options).exit_code == 0
+    (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
+    environ = {one["name"]: one.get("value", "").replace("$(POD)", "tq-6") for one in broker["env"]}
+    config = load(tmp_path / "tq-0.tq" / "broker.toml", environ).config
+    assert config.cluster.join == "true"
+    assert config.entry == PeerEntry("tq-6.tq", "tq-6.tq:7380", "tq-6.tq:7379")
+    certificate = x509.load_pem_x509_certificate(Path(config.tls.cert_file).read_bytes())
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert {f"tq-{number}.tq" for number in range(7)} <= set(names.get_values_for_type(x509.DNSName))

@@ -1,0 +1,73 @@
+"""The steps of docs/backup.md on Kubernetes, as they stand there, with a ``kubectl`` that
+runs what a pod would on this machine."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import yaml
+
+from tests.integration.cluster.pages import blocks
+from tests.integration.cluster.processes import ROOT, Ground, tq
+from tq import Client
+from tq.broker.offline import read_tasks
+from tq.raft.membership.bootstrap import Identity
+from tq.system import RealDisk, RealRandom
+
+KUBECTL = f"""#!{sys.executable}
+import os, pathlib, subprocess, sys, yaml
+here = pathlib.Path(__file__).parents[1]
+verb, *rest = sys.argv[1:]
+if verb == "apply":
+    for document in yaml.safe_load_all(open(rest[1])):
+        (here / f"{{document['kind']}}.yaml").write_text(yaml.safe_dump(document))
+if verb == "exec" and "tq-restore" in rest:
+    pod = yaml.safe_load((here / "Pod.yaml").read_text())["spec"]
+    places = {{"/etc/tq": str(here / "cluster/tq-0.tq"), "/var/lib/tq": str(here / pod["volumes"][0]["persistentVolumeClaim"]["claimName"])}}
+    def local(text):
+        for there, place in places.items():
+            text = text.replace(there, place)
+        return text
+    environ = {{one["name"]: local(one["value"]) for one in pod["containers"][0]["env"]}}
+    command = [local(word) for word in rest[rest.index("--") + 1:]]
+    assert command[0] == "tq"
+    sys.exit(subprocess.run([sys.executable, "-m", *command], env={{**os.environ, **environ}}).returncode)
+"""
+
+
+def test_the_steps_lead_to_a_node_with_the_state(tmp_path: Path) -> None:
+    with Ground() as ground:
+        broker = ground.broker({"limits": {"disk_free_min_bytes": 0}})
+        broker.start_ready()
+        with Client(broker.address) as client:
+            client.submit("t")
+        assert tq("backup", str(tmp_path / "tq.backup"), brokers=broker.address).returncode == 0
+    hosts = [word for name in ("tq-0.tq", "tq-1.tq", "tq-2.tq") for word in ("--host", name)]
+    made = subprocess.run([sys.executable, "-m", "tq", "config", "init", "cluster", *hosts], cwd=tmp_path, check=False)
+    assert made.returncode == 0
+    shutil.copytree(ROOT / "deploy", tmp_path / "deploy")
+    kubectl = tmp_path / "bin" / "kubectl"
+    kubectl.parent.mkdir()
+    kubectl.write_text(KUBECTL)
+    kubectl.chmod(0o755)
+    disk = tmp_path / "data-tq-0"
+    (disk / "data").mkdir(parents=True)
+    (steps,) = [text for _language, text in blocks(ROOT / "docs" / "backup.md") if "kubectl" in text]
+    environ = {**os.environ, "PATH": f"{kubectl.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(["sh", "-ec", steps], cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+    (container,) = yaml.safe_load((tmp_path / "StatefulSet.yaml").read_text())["spec"]["template"]["spec"]["containers"]
+    there = next(one["value"] for one in container["env"] if one["name"] == "TQ_NODE__DATA_DIR")
+    folder = there.replace("/var/lib/tq", str(disk))
+    with read_tasks.opened(folder) as txn:
+        assert len(list(read_tasks.tasks(txn, {}))) == 1
+    names = ["tq-0.tq", "tq-1.tq", "tq-2.tq"]
+    Identity(
+        RealDisk(folder), RealRandom(), node_id="tq-0.tq", peers=names, has_journal=True
+    )  # raises for another's data
+    assert not any((disk / "data").iterdir()), "the old data stay as they are"

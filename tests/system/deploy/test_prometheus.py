@@ -1,0 +1,145 @@
+"""The alerts fire when they should, and every query of alerts and dashboard finds
+something in the metrics of a real cluster."""
+
+from __future__ import annotations
+
+import http
+import json
+import re
+import shutil
+import subprocess
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.integration.cluster.processes import eventually
+from tests.system.hosts.cluster import Cluster
+from tests.system.hosts.network import Network, why_not
+from tq import Client
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+PANELS = json.loads((DEPLOY / "grafana" / "tq.json").read_text())["panels"]
+QUERIES = {f"{panel['title']} {target['refId']}": target["expr"] for panel in PANELS for target in panel["targets"]}
+RULES = [
+    rule
+    for group in yaml.safe_load((DEPLOY / "prometheus" / "rules.yml").read_text())["groups"]
+    for rule in group["rules"]
+]
+VARIABLES = {"$job": "tq", "$queue": ".*", "$__rate_interval": "5m"}
+
+pytestmark = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs Prometheus (Debian: prometheus)")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("check", "config", "--syntax-only", str(DEPLOY / "prometheus" / "prometheus.yml")),
+        ("test", "rules", str(Path(__file__).with_name("rules_test.yml"))),
+    ],
+    ids=" ".join,
+)
+def test_promtool_is_content(command: tuple[str, ...]) -> None:
+    done = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_each_alert_was_seen_to_fire() -> None:
+    stories = Path(__file__).with_name("rules_test.yml").read_text()
+    assert [rule["alert"] for rule in RULES if rule["alert"] not in stories] == []
+
+
+class Prometheus:
+    """On a host of its own, with the configuration as it stands, but that it looks every second."""
+
+    def __init__(self, network: Network, folder: Path, keys: Path) -> None:
+        settings = folder / "prometheus"
+        shutil.copytree(DEPLOY / "prometheus", settings)
+        config = settings / "prometheus.yml"
+        config.write_text(config.read_text().replace("15s", "1s"))
+        self._host = network.host("prometheus", {settings: "/etc/prometheus", keys: "/etc/tq"})
+        options = ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/var/lib/tq-prometheus"]
+        self.process = self._host.process("prometheus", ["prometheus", *options])
+        self.process.start()
+
+    def get(self, path: str, **parameters: str) -> Any:
+        """What it answers; nothing before it is ready."""
+        return self._host.call(self._get, f"http://127.0.0.1:9090/api/v1/{path}?{urllib.parse.urlencode(parameters)}")
+
+    def _get(self, url: str) -> Any:
+        try:
+            with urllib.request.urlopen(url, timeout=10) as answer:
+                return json.load(answer)["data"]
+        except urllib.error.HTTPError as error:
+            if error.code == http.HTTPStatus.SERVICE_UNAVAILABLE:
+                return {}
+            raise AssertionError(error.read().decode()) from error
+        except urllib.error.URLError:
+            return {}
+
+
+@pytest.fixture(scope="module")
+def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
+    """It watches three brokers, at which something of everything happens."""
+    if reason := why_not():
+        pytest.skip(reason)
+    folder = tmp_path_factory.mktemp("prometheus")
+    with Network(folder) as network:
+        cluster = Cluster(network, folder)
+        cluster.start()
+        keys = folder / "keys"
+        keys.mkdir()
+        shutil.copy(cluster.admin_key, keys / "prometheus.key")
+        shutil.copy(cluster.ca_file, keys)
+        prometheus = Prometheus(network, folder, keys)
+
+        def work(client: Client) -> None:
+            waits = client.submit("nobody.does.it", b"")
+            client.submit("echo", b"", delay=3_600)
+            seen = "sum(tq_workers) > 0 and sum(tq_raft_is_leader) > 0"
+            eventually(
+                "Prometheus sees the leader and the worker",
+                lambda: bool(prometheus.get("query", query=seen).get("result")),
+                prometheus.process,
+            )
+            client.wait(client.submit("echo", b"").id)
+            client.cancel(waits.id)
+            client.submit("nobody.does.it", b"")
+
+        cluster.with_client(work)
+        yield prometheus
+
+
+@pytest.mark.parametrize("name", QUERIES)
+def test_each_query_of_the_dashboard_finds_something(prometheus: Prometheus, name: str) -> None:
+    query = QUERIES[name]
+    for variable, value in VARIABLES.items():
+        query = query.replace(variable, value)
+    found: list[Any] = []
+
+    def look() -> bool:
+        found[:] = prometheus.get("query", query=query).get("result", [])
+        return bool(found) and "NaN" not in str(found)
+
+    eventually(query, look, prometheus.process)
+
+
+def test_each_metric_of_an_alert_is_there(prometheus: Prometheus) -> None:
+    named = {name for rule in RULES for name in re.findall(r"\btq_\w+", rule["expr"])}
+    assert named - set(prometheus.get("label/__name__/values")) == set()
+
+
+def test_a_sound_cluster_rings_no_alarm(prometheus: Prometheus) -> None:
+    eventually("the rules were looked at", lambda: bool(_rules(prometheus)), prometheus.process)
+    assert {rule["name"]: rule["health"] for rule in _rules(prometheus)} == {rule["alert"]: "ok" for rule in RULES}
+    assert [alert for alert in prometheus.get("alerts")["alerts"] if alert["state"] == "firing"] == []
+
+
+def _rules(prometheus: Prometheus) -> list[Any]:
+    groups = prometheus.get("rules").get("groups", [])
+    return [rule for group in groups for rule in group["rules"] if rule["health"] != "unknown"]

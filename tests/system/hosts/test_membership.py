@@ -1,0 +1,183 @@
+"""Add and remove machines under load, using the exact commands in docs/deployment.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import threading
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cluster.processes import EAGER, LOAD_PAUSE_S, ROOT, eventually
+from tests.system.hosts.cluster import SHORT, ask
+from tests.system.hosts.network import Host, Network, why_not
+from tq import Client
+from tq.bench.processes import TQ
+from tq.broker.server.addresses import NEAR_NAME
+from tq.errors import TqError
+
+pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+
+SECTION = (ROOT / "docs" / "deployment.md").read_text().partition("\n## Adding and removing nodes\n")[2]
+
+
+def lines(heading: str) -> list[str]:
+    """What is typed there."""
+    part = re.split(r"^##+ ", SECTION.partition(f"\n### {heading}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
+    found = "".join(re.findall(r"```sh\n(.*?)```", part, re.DOTALL)).splitlines()
+    assert found, f"the page has no commands below {heading}"
+    return found
+
+
+class Machines:
+    """With brokers, by name. All is typed on the first one, in a folder that all see."""
+
+    def __init__(self, network: Network, folder: Path, count: int = 6, settings: Mapping[str, str] = SHORT) -> None:
+        """settings: of all brokers."""
+        self._settings = settings
+        self.folder = folder / "desk"
+        self.folder.mkdir()
+        self.hosts: dict[str, Host] = {}
+        self._network = network
+        for name in (f"broker{number}" for number in range(1, count + 1)):
+            disk = folder / name
+            disk.mkdir()
+            self.hosts[name] = network.host(name, {disk: "/var/lib/tq"})
+
+    def follow(self, heading: str) -> None:
+        for line in lines(heading):
+            self.type(line)
+
+    def type(self, line: str, on: str = "broker1") -> None:
+        """Here tq is no service, and has no user of its own."""
+        host = self.hosts[on]
+        match shlex.split(line):
+            case ["ssh", name, commands]:
+                for command in commands.split(" && "):
+                    self.type(command, name)
+            case ["scp", "-r", source, target]:
+                name, _, place = target.partition(":")
+                self.hosts[name].run("cp", "-r", str(self.folder / source), place)
+            case ["chown", "-R", "tq:", _]:
+                pass
+            case ["systemctl", *_, "tq-broker"]:
+                if host.processes:
+                    host.processes[0].stop()
+                else:
+                    host.process(on, [*EAGER, "broker", "--config", "/etc/tq/broker.toml"], self._settings)
+                host.processes[0].start()
+                eventually(f"{on} runs", lambda: ask(host, "/health/live")[0] == 200, host.processes[0])
+            case ["tq", *arguments]:
+                is_asked = arguments[:2] in (["cluster", "add"], ["cluster", "remove"])
+                self._run(host, *TQ, *arguments, *(["--yes"] if is_asked else []))
+            case command:
+                self._run(host, *command)
+
+    def _run(self, host: Host, *command: str) -> None:
+        access = {"TQ_BROKERS": ",".join(f"{name}:7379" for name in self.hosts), **self.access}
+        into = ("sh", "-ec", 'cd "$0" && exec "$@"', str(self.folder))
+        host.run(*into, *command, env={**os.environ, **access})
+
+    @property
+    def access(self) -> dict[str, str]:
+        cluster = self.folder / "cluster"
+        if not cluster.exists():
+            return {}
+        return {"TQ_CA_FILE": str(cluster / "ca.pem"), "TQ_API_KEY_FILE": str(cluster / "broker1" / "admin.key")}
+
+    def client(self, name: str) -> Client:
+        """That was given one address."""
+        key = Path(self.access["TQ_API_KEY_FILE"]).read_text().strip()
+        return Client(f"{name}:7379", ca_file=self.access["TQ_CA_FILE"], api_key=key)
+
+    def lose(self, *names: str) -> None:
+        for name in names:
+            self._network.remove(self.hosts.pop(name))
+
+
+@pytest.mark.timeout(600)
+def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
+    """All accepted tasks are done, and a client and a worker keep the address of a machine that has died."""
+    accepted: list[str] = []
+    stop = threading.Event()
+    with Network(tmp_path) as network:
+        machines = Machines(network, tmp_path)
+        first, desk = machines.hosts["broker1"], network.host("client")
+        first.run("install", "-D", str(ROOT / "deploy" / "config" / "one.toml"), "/etc/tq/broker.toml")
+        machines.type("systemctl enable --now tq-broker")
+
+        def submit_alone() -> None:
+            with Client("127.0.0.1:7379") as client:
+                accepted.append(client.submit("echo", b"x").id)
+
+        def load() -> None:
+            with machines.client("broker2") as client:
+                while not stop.wait(LOAD_PAUSE_S):
+                    try:
+                        accepted.append(client.submit("echo", b"x").id)
+                    except TqError:
+                        continue  # not accepted, or nobody knows: then it is not counted
+
+        def nodes(at: str = "broker3") -> dict[str, str]:
+            with machines.client(at) as client:
+                return {
+                    node["address"].partition(":")[0]: node["standing"] for node in client.cluster_status()["nodes"]
+                }
+
+        def vote(*numbers: int) -> dict[str, str]:
+            return {f"broker{number}": "votes" for number in numbers}
+
+        first.call(submit_alone)
+        first.processes[0].stop()
+        image = shutil.copytree(tmp_path / "broker1", tmp_path / "image", ignore=shutil.ignore_patterns(NEAR_NAME))
+        machines.type("systemctl start tq-broker")
+        machines.follow("From one node to three")
+        assert desk.call(nodes) == vote(1, 2, 3)
+        worker = desk.process("worker", [*TQ, "worker", "tq.samples", "--brokers", "broker2:7379"], machines.access)
+        worker.start()
+        loading = threading.Thread(target=desk.call, args=(load,))
+        loading.start()
+        try:
+            machines.follow("Add nodes")
+            assert desk.call(nodes) == vote(1, 2, 3, 4, 5)
+            machines.follow("Remove nodes")
+            for name in ("broker4", "broker5"):
+                machines.hosts[name].processes[0].stop()
+            *lines_before, remove = lines("Replace a machine")
+            for line in lines_before:
+                machines.type(line)
+            machines.lose("broker2")
+            machines.type(remove)
+            assert desk.call(nodes) == vote(1, 3, 6)
+
+            first.processes[0].kill()
+            first.run("sh", "-ec", f"rm -r /var/lib/tq/* && cp -a {image}/. /var/lib/tq")
+            first.processes[0].start()
+            assert first.processes[0].wait(60) != 0, "an image from when it was alone leads beside the others"
+            assert "older copy of its data directory" in first.processes[0].tail()
+
+            for old, back in (("n1", "broker4"), ("broker3", "broker5")):
+                machines.type("systemctl start tq-broker", back)
+                machines.type(f"tq cluster add {back}")
+                assert (tmp_path / back / "lost-1").is_dir()
+                if back == "broker5":
+                    machines.type("tq cluster wait-ready")  # with a spare
+                machines.type(f"tq cluster remove {old}")
+            machines.lose("broker1", "broker3")
+            assert desk.call(nodes, "broker6") == vote(4, 5, 6)
+            count = len(accepted)
+            eventually("the load goes on", lambda: len(accepted) > count, worker)
+        finally:
+            stop.set()
+            loading.join()
+
+        def results() -> set[bytes | None]:
+            with machines.client("broker6") as client:
+                return {client.wait(id, 60).result for id in accepted}
+
+        assert desk.call(results) == {b"x"}
+    assert len(accepted) > 10

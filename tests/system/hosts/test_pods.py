@@ -1,0 +1,156 @@
+"""The pods of deploy/kubernetes/broker.yaml, started as a kubelet would: the same
+command, environment, files and probes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.integration.cluster.processes import EAGER
+from tests.system.hosts.cluster import ask, init
+from tests.system.hosts.network import Host, Network, why_not
+from tq import Client, limits
+from tq.bench.processes import TQ, pause_while_alive
+
+pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+PODS = [f"tq-{number}" for number in range(3)]
+
+
+def template(file: str) -> Any:
+    """Of the pods that the file has, with their one container."""
+    documents = yaml.safe_load_all((DEPLOY / "kubernetes" / file).read_text())
+    return next(
+        document["spec"]["template"]["spec"] for document in documents if "template" in document.get("spec", {})
+    )
+
+
+class Pods:
+    """What ``kubectl`` has of them."""
+
+    def __init__(self, network: Network, folder: Path) -> None:
+        pod = template("broker.yaml")
+        (self.container,) = pod["containers"]
+        names = [f"tq-{number}.tq" for number in range(7)]
+        self.secret = _secret(init(folder / "cluster", names[:3], names[3:]) / names[0], pod)
+        self._network = network
+        self._folder = folder
+        self._hosts: dict[str, Host] = {}
+
+    def start(self, *names: str) -> None:
+        """On machines of their own, with the disks that they had, until they are ready."""
+        for name in names:
+            disk = self._folder / name
+            disk.mkdir(exist_ok=True)
+            host = self._network.host(f"{name}.tq", _mounts(self.container, config=self.secret, data=disk))
+            host.process(name, [*EAGER, *_arguments()], _environ(self.container, name)).start()
+            self._hosts[name] = host
+        for name in names:
+            self.eventually(name, lambda name=name: self._is_ready(name))  # type: ignore[misc]
+
+    def delete(self, *names: str) -> None:
+        for name in names:
+            self._network.remove(self._hosts.pop(name))
+
+    def run(self, *arguments: str) -> str:
+        """kubectl exec tq-0 -- tq ..."""
+        return self._hosts["tq-0"].run(*TQ, *arguments, env={**os.environ, **_environ(self.container, "tq-0")})
+
+    def ask(self, key: str) -> int:
+        """By kubectl port-forward."""
+        return ask(self._hosts["tq-0"], "/api/v1/queues", key, port=limits.PORT_HTTP, timeout=30)[0]
+
+    def standings(self) -> dict[str, str]:
+        key = (self.secret / "admin.key").read_text().strip()
+
+        def ask() -> dict[str, str]:
+            with Client("tq-0.tq:7379", ca_file=str(self.secret / "ca.pem"), api_key=key) as client:
+                nodes = client.cluster_status()["nodes"]
+            return {node["id"].partition(".")[0]: node["standing"] for node in nodes}
+
+        return self._hosts["tq-0"].call(ask)
+
+    def eventually(self, name: str, look: Callable[[], bool]) -> None:
+        (process,) = self._hosts[name].processes
+        while not look():
+            for other in self._hosts.values():
+                assert other.processes[0].alive, other.processes[0].tail()
+            pause_while_alive(process)
+
+    def _is_ready(self, name: str) -> bool:
+        return all(_answers(self._hosts[name], self.container[probe]) for probe in ("livenessProbe", "readinessProbe"))
+
+
+def test_the_pods_form_a_cluster_do_a_task_and_are_scaled(tmp_path: Path) -> None:
+    worker_pod = template("worker.yaml")
+    (worker,) = worker_pod["containers"]
+    votes = dict.fromkeys(PODS, "votes")
+    with Network(tmp_path) as network:
+        pods = Pods(network, tmp_path)
+        pods.start(*PODS)
+        for key, status in (("", 401), ((pods.secret / "admin.key").read_text().strip(), 200)):
+            assert pods.ask(key) == status
+
+        access = tmp_path / "access"
+        access.mkdir()
+        (access / "worker.key").write_text(pods.run("keys", "create", "--name", "shop", "--role", "worker"))
+        (access / "ca.pem").write_bytes((pods.secret / "ca.pem").read_bytes())
+        host = network.host("worker", _mounts(worker, access=_secret(access, worker_pod)))
+        host.process("worker", [*TQ, "worker", "tq.samples"], _environ(worker, "worker")).start()
+        echo = ("submit", "--type=echo", "--payload=hello", "--wait", "--wait-timeout=60s")
+        assert pods.run(*echo) == "hello"
+
+        pods.start("tq-3", "tq-4")
+        pods.eventually("tq-4", lambda: pods.standings() == votes | {"tq-3": "votes", "tq-4": "votes"})
+        assert "tq-4" in pods.run("cluster-status")
+        pods.delete("tq-1")
+        pods.start("tq-1")
+        pods.run("cluster", "remove", "tq-3.tq", "tq-4.tq", "--yes")
+        assert pods.standings() == votes
+        pods.delete("tq-3", "tq-4")
+        assert pods.run(*echo) == "hello"
+
+
+def _secret(folder: Path, pod: Any) -> Path:
+    """Its files as a kubelet writes them."""
+    for file in folder.iterdir():
+        file.chmod(pod["volumes"][0]["secret"]["defaultMode"])
+    return folder
+
+
+def _mounts(container: Any, **volumes: Path) -> dict[Path, str]:
+    places = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+    assert places.keys() == volumes.keys()
+    return {folder: places[name] for name, folder in volumes.items()}
+
+
+def _arguments() -> list[str]:
+    """Of the image, which the pod does not replace."""
+    found = re.search(r"^CMD (.*)$", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
+    assert found is not None
+    return list(json.loads(found[1]))
+
+
+def _environ(container: Any, pod: str) -> dict[str, str]:
+    environ: dict[str, str] = {}
+    for one in container["env"]:
+        if "valueFrom" in one:
+            assert one["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
+        value = one.get("value", pod)
+        for name, known in environ.items():
+            value = value.replace(f"$({name})", known)
+        environ[one["name"]] = value
+    return environ
+
+
+def _answers(host: Host, probe: Any) -> bool:
+    assert probe["httpGet"]["port"] == "metrics"
+    return ask(host, probe["httpGet"]["path"])[0] == 200

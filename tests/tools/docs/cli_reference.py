@@ -1,0 +1,141 @@
+"""Generates the CLI and configuration references from the code: ``python -m tests.tools.docs.cli_reference PAGE...``.
+
+Text outside a page's markers is written manually and is preserved. A test compares the pages with the code, so run
+`make pages` after you change a command or a setting.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import typer
+from typer.main import get_command
+
+from tests.tools.docs import config_reference
+from tq.cli.help_layout import FILTERS, argument_name, has_filters
+from tq.cli.main import new_app
+
+MARK = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/cli.md -->"
+COMMON = (
+    "--brokers",
+    "--api-key-file",
+    "--api-key",
+    "--ca-file",
+    "--insecure",
+    "--output",
+    "--verbose",
+    "--timeout",
+    "--help",
+)
+"""Options that the page describes once, in its introduction."""
+REPEATING = ("--watch", "--every")
+"""Options that the introduction also describes, but that only some commands accept."""
+EXAMPLE = re.compile(r"^Example: (tq .*)$", re.MULTILINE)
+
+
+def commands() -> Iterator[tuple[str, Any]]:
+    """``("queues pause", command)`` of each, in the order of the help. A group that
+    does something itself is one, too."""
+    root: Any = get_command(new_app())
+    for name, command in root.commands.items():
+        parts = getattr(command, "commands", None)
+        if parts is None or command.invoke_without_command:
+            yield name, command
+        for part, inner in (parts or {}).items():
+            if not inner.hidden:  # another name of a command
+                yield f"{name} {part}", inner
+
+
+def examples(command: Any) -> list[str]:
+    """The lines that its help shows."""
+    return EXAMPLE.findall(command.help or "")
+
+
+def generated() -> str:
+    """All commands, in Markdown."""
+    return "\n".join([f"{MARK}\n", *(_section(name, command) for name, command in commands())])
+
+
+def renewed(page: str) -> str:
+    """The page with what is generated in its place. Raises ValueError: it has no mark."""
+    kept, mark, _old = page.partition(MARK)
+    if mark:
+        return kept + generated()
+    kept, mark, rest = page.partition(config_reference.BEGIN)
+    _old, end, tail = rest.partition(config_reference.END)
+    if mark and end:
+        return kept + config_reference.generated() + tail
+    raise ValueError(f"the page has no line {MARK}, and no lines {config_reference.BEGIN} and {config_reference.END}")
+
+
+def _section(name: str, command: Any) -> str:
+    text = EXAMPLE.sub("", command.help or "").strip()
+    text = re.sub(r"\n{3,}", "\n\n", text)
+    arguments = [param for param in command.params if param.param_type_name == "argument"]
+    options = [param for param in command.params if param.param_type_name == "option"]
+    usage = " ".join(["tq", name, *(argument_name(param) for param in arguments)])
+    lines = [f"## tq {name}\n", f"{text}\n", "```", *(examples(command) or [usage]), "```\n"]
+    rows = [(f"`{argument_name(param)}`", param.help or "") for param in arguments]
+    is_filtered = name != "list" and has_filters(command)
+    elsewhere = FILTERS if is_filtered else frozenset()
+    own = [
+        param
+        for param in options
+        if not (param.hidden or set(param.opts) & {*COMMON, *REPEATING} or param.name in elsewhere)
+    ]
+    rows += [(_option(param), _help(param)) for param in own]
+    if rows:
+        lines += [
+            "| Argument or option | Description |",
+            "|---|---|",
+            *(f"| {left} | {_escaped(right)} |" for left, right in rows),
+            "",
+        ]
+    shared = [f"`{name}`" for name in REPEATING if any(name in param.opts for param in options)]
+    if is_filtered:
+        shared.insert(0, "the filter options of [`tq list`](#tq-list)")
+    if shared:
+        lines.append(f"This command also accepts {' and '.join(shared)}.\n")
+    return "\n".join(lines)
+
+
+def _option(param: Any) -> str:
+    names = sorted([*param.opts, *param.secondary_opts], key=lambda name: (name.startswith("--no-"), -len(name)))
+    value = "" if param.is_flag else " " + _value(param)
+    return _escaped(f"`{', '.join(names)}{value}`")
+
+
+def _value(param: Any) -> str:
+    if param.metavar:
+        return str(param.metavar)
+    is_number = isinstance(param.default, (int, float)) and not isinstance(param.default, bool)
+    return "N" if is_number else "TEXT"
+
+
+def _help(param: Any) -> str:
+    text = param.help or ""
+    default = param.default
+    if default in (None, "", False, True) or not param.show_default or callable(default) or "[default" in text:
+        return text
+    shown = getattr(default, "value", default)
+    return f"{text} [default: {shown:g}]" if isinstance(shown, float) else f"{text} [default: {shown}]"
+
+
+def _escaped(text: str) -> str:
+    return text.replace("|", "\\|").replace("\n", " ")
+
+
+def main(arguments: list[str]) -> None:
+    if not arguments:
+        typer.echo("usage: python -m tests.tools.docs.cli_reference docs/cli.md docs/configuration.md", err=True)
+        raise SystemExit(2)
+    for page in map(Path, arguments):
+        page.write_text(renewed(page.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,83 @@
+"""``python -m tests.tools.docs.protocol_vectors``: write docs/protocol.json, for whoever writes a client in another
+language.
+
+Every message with its number, its fields, and frames with the values that they hold. Bytes are ``{"hex": "00ff"}``.
+Options of tasks that docs/protocol.md lacks get their row there, if they are one text or one duration.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from tests.unit.protocol.cases import CASES
+from tq.model.cbor import loads
+from tq.model.task_options import CARRIED, PLAIN, Text
+from tq.protocol.codec import MESSAGES, name_of
+from tq.protocol.messages import PROTOCOL_VERSION
+
+FILE = Path(__file__).parents[3] / "docs" / "protocol.json"
+PAGE = FILE.with_suffix(".md")
+EXAMPLE_CHARS_MAX = 1_000
+
+
+def plain(value: Any) -> Any:
+    match value:
+        case bytes():
+            return {"hex": value.hex()}
+        case list() | tuple():
+            return [plain(item) for item in value]
+        case dict():
+            return {key: plain(item) for key, item in value.items()}
+    return value
+
+
+def default_of(field: attrs.Attribute[Any]) -> Any:
+    default = field.default
+    return default.factory() if isinstance(default, attrs.Factory) else default  # type: ignore[arg-type]
+
+
+def described() -> dict[str, Any]:
+    messages = []
+    for number, cls in sorted(MESSAGES.items()):
+        fields = [
+            {"name": field.name}
+            if field.default is attrs.NOTHING
+            else {"name": field.name, "default": plain(default_of(field))}
+            for field in attrs.fields(cls)
+        ]
+        frames = ["".join(frame.split()) for message, frame in CASES if type(message) is cls]
+        examples = [
+            {"frame": frame, "body": plain(loads(bytes.fromhex(frame)[5:]))}
+            for frame in frames
+            if len(frame) <= EXAMPLE_CHARS_MAX
+        ]
+        messages.append({"number": f"{number:#04x}", "name": name_of(cls), "fields": fields, "examples": examples})
+    return {"version": PROTOCOL_VERSION, "messages": messages}
+
+
+def text() -> str:
+    lines = ["{", f'"version": {PROTOCOL_VERSION},', '"messages": [']
+    rows = [json.dumps(message, ensure_ascii=False) for message in described()["messages"]]
+    return "\n".join([*lines, ",\n".join(rows), "]", "}", ""])
+
+
+def completed(page: str) -> str:
+    """The page with a row for each option."""
+    before, head, behind = page.partition("\n| Number | Option | Value | Default |\n")
+    table, end, rest = behind.partition("\n\n")
+    for option, form in PLAIN.items():
+        row = f"| {option.value} | {option.name.lower()} |"
+        if row not in table:
+            words = f"text of 1 … {form.chars_max:,} characters" if isinstance(form, Text) else f"ms ≥ {form.least_ms}"
+            shown = "; `task` of GET_TASK has it, too" if option in CARRIED else ""
+            table += f"\n{row} {words}{shown} | none |"
+    return "".join([before, head, table, end, rest])
+
+
+if __name__ == "__main__":
+    PAGE.write_text(completed(PAGE.read_text("utf-8")), "utf-8")
+    FILE.write_text(text(), "utf-8")

@@ -1,0 +1,530 @@
+"""Bugs to plant in what a broker does as one of several nodes."""
+
+from __future__ import annotations
+
+from tests.tools.mutants.plant import Mutant, mutant_of
+from tests.tools.mutants.suites import Stories, Suite, Tests
+
+SUITES: tuple[Suite, ...] = (
+    Tests(
+        (
+            "tests/simulation/cluster/test_cluster_scripts.py",
+            "tests/simulation/cluster/test_broker_membership.py",
+            "tests/simulation/cluster/test_address_change.py",
+            "tests/simulation/cluster/test_rebuilt_brokers.py",
+            "tests/simulation/cluster/test_restored_cluster.py",
+        )
+    ),
+    Stories("cluster", 0, 20),
+    Tests(
+        (
+            "tests/unit/broker",
+            "tests/unit/statemachine/durable/test_suspend.py",
+            "tests/unit/statemachine/durable/test_promises.py",
+            "tests/unit/statemachine/durable/test_run_again.py",
+        )
+    ),
+)
+
+
+def _broker(name: str, *changes: tuple[str, str, str]) -> Mutant:
+    return mutant_of("tq/", name, changes)
+
+
+MUTANTS = (
+    # ---- a cluster that begins with a backup ------------------------------------------------------------
+    _broker(
+        "a restored log begins at the index of its backup, so that fences are given out twice",
+        ("broker/offline/restoring.py", "len(sessions) + 1, wall_ms * 1000)", "len(sessions) + 1, 0)"),
+    ),
+    _broker(
+        "nodes that come empty vote for each other before they have the restored state",
+        ("raft/identity.py", "for index in self._restored.values():", "for index in ():"),
+        ("raft/identity.py", "record.is_restored and ident.admitted_index != record.admitted_index", "False"),
+    ),
+    # ---- new nodes, and those that were removed ----------------------------------------------------------
+    _broker(
+        "a node that waits to be added to one cluster founds another",
+        ("raft/identity.py", "        if self.waits_to_be_added:\n            return\n", ""),
+    ),
+    _broker(
+        "a directory that was removed is heard",
+        ("raft/identity.py", "            if is_new:\n                return None\n", "            return None\n"),
+    ),
+    _broker(
+        "who is added takes older copies of the others' directories for the latest",
+        ("broker/member.py", "        if identity.was_added:\n", "        if False:\n"),
+    ),
+    _broker(
+        "the configuration says who belongs to the cluster, not the log",
+        ("broker/forwarding/roster.py", "voting.members or list(known)", "list(known) or voting.members"),
+    ),
+    _broker(
+        "an older copy from when the node was alone leads beside the cluster",
+        ("broker/peers.py", "        for reason in self.table.farewells(OUTDATED):\n", "        for reason in ():\n"),
+    ),
+    _broker(
+        "a new node is added though nobody can reach it where it says that it listens",
+        ("broker/leader/adding.py", "if obstacle := self.waiting_room.obstacle(name):", "if obstacle := None:"),
+    ),
+    _broker(
+        "a new node is added though another member cannot reach it",
+        (
+            "broker/leader/waiting_room.py",
+            "            if member in self._context.routing.reachable:\n",
+            "            if member == name:\n",
+        ),
+    ),
+    # ---- a node that listens elsewhere ------------------------------------------------------------------
+    _broker(
+        "a new address forgets that its node only follows",
+        (
+            "raft/voting.py",
+            "id: attrs.evolve(seat, addresses=",
+            "id: Admission(seat.incarnation, seat.index, addresses=",
+        ),
+    ),
+    # ---- the relay --------------------------------------------------------------------------------------
+    _broker(
+        "a relayed request that was answered is answered again when the way is lost",
+        (
+            "broker/forwarding/relay.py",
+            "                out.in_flight.discard(message.rid)\n",
+            "                pass\n",
+        ),
+    ),
+    _broker(
+        "what is in flight at a leader that cannot be reached any more is not answered",
+        (
+            "broker/forwarding/relay.py",
+            "if out.leader == peer]:\n            self._lose(",
+            "if out.leader == peer]:\n            out.in_flight.clear()\n            self._lose(",
+        ),
+    ),
+    _broker(
+        "what is in flight at the old leader is not answered when another one leads",
+        ("broker/broker.py", "            self.others.relay.leader_is(leader)\n", "            pass\n"),
+    ),
+    _broker(
+        "an end that could not be told is never told",
+        ("broker/forwarding/relay.py", "            self._unsent[peer, kind, id] = None\n", "            pass\n"),
+    ),
+    _broker(
+        "a client that leaves is not told to the leader",
+        (
+            "broker/forwarding/relay.py",
+            "        self._send_end(out.leader, CLOSED, out.id)\n\n    def _send_end",
+            "\n    def _send_end",
+        ),
+    ),
+    _broker(
+        "a reply that cannot be sent to the follower is lost in silence",
+        ("broker/forwarding/relay.py", "            raise BrokenPipeError\n", "            pass\n"),
+    ),
+    _broker(
+        "a refused relay is not answered: NotLeader is swallowed",
+        (
+            "broker/forwarding/relay.py",
+            '            raise NotLeader("this node cannot reach the leader; nothing was done", retry_after=0.1)\n',
+            "            return\n",
+        ),
+    ),
+    _broker(
+        "a follower without a leader answers nothing",
+        (
+            "broker/handlers/dispatch.py",
+            "                raise self._routing.refusal()\n",
+            "                pass\n",
+        ),
+    ),
+    _broker(
+        "what was held for a leader is forgotten",
+        (
+            "broker/forwarding/held_requests.py",
+            "                ask(one.asker, one.message)\n",
+            "                pass\n",
+        ),
+    ),
+    _broker(
+        "what is held for a leader is held without end",
+        ("broker/forwarding/routing.py", "HOLD_MS: Final = 1_000", "HOLD_MS: Final = 1_000_000"),
+    ),
+    # ---- reads ------------------------------------------------------------------------------------------
+    _broker(
+        "a linearizable read is answered without a word of the others",
+        (
+            "broker/forwarding/confirming.py",
+            "        if self._context.node.voting.alone:",
+            "        if True:",
+        ),
+    ),
+    _broker(
+        "a follower answers linearizable reads by itself",
+        ("broker/handlers/dispatch.py", '    return getattr(message, "linearizable", False)\n', "    return False\n"),
+        (
+            "broker/handlers/reads.py",
+            "        if linearizable:\n            self._confirm(",
+            "        if False:\n            self._confirm(",
+        ),
+    ),
+    _broker(
+        "min_index is not waited for",
+        (
+            "broker/node/replica.py",
+            "        if min_index <= self.applied_index:\n            go_on()\n",
+            "        if True:\n            go_on()\n",
+        ),
+    ),
+    _broker(
+        "a listener hears again what it had heard at a node that was ahead",
+        ("broker/streams/events.py", "if batch.index < index or", "if batch.index < 0 or"),
+    ),
+    # ---- who leads --------------------------------------------------------------------------------------
+    _broker(
+        "a new leader serves before it knows what was decided before",
+        (
+            "broker/leader/leadership.py",
+            '        context.log.info("leads", term=context.node.term)\n',
+            '        context.log.info("leads", term=context.node.term)\n        context.routing.is_serving = True\n',
+        ),
+    ),
+    _broker(
+        "a new leader does not know the leases: none of them ends",
+        (
+            "broker/leader/leadership.py",
+            "            leases.granted(session, fence, [id])\n            if grace_ms is not None:\n"
+            "                leases.cancelling(fence, grace_ms)\n",
+            "            pass\n",
+        ),
+    ),
+    _broker(
+        "a new leader ends the leases that it finds",
+        (
+            "broker/leader/leadership.py",
+            "            leases.granted(session, fence, [id])\n",
+            "            leases.granted(session, fence, [id])\n            leases._leases[fence] = leases._leases[fence]._replace(due_ms=0)\n",
+        ),
+    ),
+    _broker(
+        "a new leader does not know the sessions",
+        (
+            "broker/leader/leadership.py",
+            "            leases.open(session, *record)\n        for session, id",
+            "            pass\n        for session, id",
+        ),
+    ),
+    _broker(
+        "a new leader forgets cancels that are on their way",
+        (
+            "broker/leader/leadership.py",
+            "            if grace_ms is not None:\n                leases",
+            "            if False:\n                leases",
+        ),
+    ),
+    _broker(
+        "a leader that leads no more keeps its parked claims",
+        (
+            "broker/leader/leadership.py",
+            '        self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, '
+            "leader=leader))\n",
+            "",
+        ),
+    ),
+    _broker(
+        "a leader that leads no more does not answer what it had taken",
+        (
+            "broker/leader/leadership.py",
+            "        self.proposer.leadership_lost(leader)\n",
+            "        self.proposer._queue.clear()\n",
+        ),
+    ),
+    _broker(
+        "an entry of another leader at the same index is taken for ours",
+        (
+            "broker/leader/proposer.py",
+            "        if (flight_term, flight_index) != (term, index):\n",
+            "        if flight_index != index:\n",
+        ),
+    ),
+    _broker(
+        "what is in flight when leadership is lost is said not to be done",
+        (
+            "broker/leader/proposer.py",
+            '                done(_lost("the leader changed during the request"), 0)\n',
+            '                done(NotLeader("nothing was done", leader=leader), 0)\n',
+        ),
+    ),
+    _broker(
+        "a leader proposes while it hands over",
+        (
+            "broker/leader/proposer.py",
+            "        if self._node.transfer_target is not None:\n            return False\n",
+            "",
+        ),
+    ),
+    _broker(
+        "a leader answers a submission when it is proposed",
+        (
+            "broker/leader/proposer.py",
+            "        self._flight = (term, index, [done for _command, done in merged])\n",
+            "        self._flight = (term, index, [done for _command, done in merged])\n"
+            "        for at, (command, done) in enumerate(merged):\n"
+            '            if type(command).__name__ == "Submit":\n'
+            "                done([0] * len(command.specs), index)\n"
+            "                self._flight[2][at] = lambda _answer, _index: None\n",
+        ),
+    ),
+    # ---- time -------------------------------------------------------------------------------------------
+    _broker(
+        "log time follows the leader's own clock",
+        ("broker/leader/log_time.py", "statistics.median_low([0, *self._offsets_ms()])", "statistics.median_low([0])"),
+    ),
+    _broker(
+        "a jump of the own clock is taken for one of the members that are silent",
+        (
+            "raft/node.py",
+            "        ours_ms = self._clock.wall_ms() - self._clock.monotonic_ms()\n",
+            "        ours_ms = 1_700_000_000_000 - 1_000\n",
+        ),
+    ),
+    _broker(
+        "to read log time moves it",
+        (
+            "broker/leader/log_time.py",
+            "        return int(max(self._wall_ms(), self._slow_ms()))\n",
+            "        return self.next_ms()\n",
+        ),
+    ),
+    # ---- the log and the store ----------------------------------------------------------------------------
+    _broker(
+        "the log is cut above the checkpoint",
+        (
+            "broker/node/replica.py",
+            "        if self.applier.checkpoint():\n",
+            "        if self.applier.applied_index % 4:\n            self._context.node.compact(self.applier.applied_index)\n"
+            "            return\n"
+            "        if self.applier.checkpoint():\n",
+        ),
+    ),
+    _broker(
+        "a node goes on with what it had read before a snapshot was installed",
+        (
+            "broker/node/replica.py",
+            "        self.applier.begin_anew()\n",
+            "        self.applier.applied_index = self._context.store.checkpointed_index\n",
+        ),
+    ),
+    _broker(
+        "a listener is not told of the gap that a snapshot leaves",
+        ("broker/node/replica.py", "        self.events.begin_anew(index)\n", ""),
+    ),
+    _broker(
+        "who waits for an index that a snapshot has passed waits on",
+        ("broker/node/replica.py", "        self.waits.begin_anew(index)\n", ""),
+    ),
+    _broker(
+        "each node applies by its own clock",
+        (
+            "broker/node/applier.py",
+            "            return self.machine.apply(entry.index, entry.data)\n        except StoreFull:",
+            "            self.machine.time_ms += int(self._monotonic_s() * 1000) % 2 * 100\n"
+            "            return self.machine.apply(entry.index, entry.data)\n        except StoreFull:",
+        ),
+    ),
+    # ---- queues -------------------------------------------------------------------------------------------
+    _broker(
+        "settings of queues are lost with a process, and with a snapshot",
+        (
+            "machine/queues/queue_settings.py",
+            "in stored(txn).items():\n            self._lay_out",
+            "in ():\n            self._lay_out",
+        ),
+    ),
+    _broker(
+        "now and then a paused queue is claimed from",
+        (
+            "machine/attempts/claim.py",
+            "for number in queues if free[number]]",
+            "for number in queues if free[number] or entry.index % 5 == 0]",
+        ),
+    ),
+    _broker(
+        "a full queue takes one more",
+        (
+            "machine/tasks/submit.py",
+            "    return sum(map(entry.counts.value, counted))\n",
+            "    return sum(map(entry.counts.value, counted)) - 1\n",
+        ),
+    ),
+    _broker(
+        "who waits is not told that a queue is resumed",
+        ("machine/queues/queue_set.py", "            _wake(entry, number)\n", "            pass\n"),
+    ),
+    _broker(
+        "what is told of a resumed queue is in the order of a node's life",
+        (
+            "machine/queues/queue_set.py",
+            "in sorted(entry.ready.types_by_queue.get(number, ())):",
+            "in entry.ready.types_by_queue.get(number, ()):",
+        ),
+    ),
+    # ---- what tasks remember -------------------------------------------------------------------------------
+    _broker(
+        "an attempt that is over goes on remembering",
+        ("machine/attempts/memory.py", "task.state is not State.RUNNING or task.fence != fence", "task.state in ENDS"),
+        ("machine/attempts/memory.py", "import ReportOutcome, State", "import ENDS, ReportOutcome, State"),
+    ),
+    _broker(
+        "who remembers much gets the first page of it",
+        (
+            "machine/attempts/memory.py",
+            "return rows, keys.U32.pack(number), read_bytes",
+            "return rows, None, read_bytes",
+        ),
+    ),
+    _broker(
+        "what a task remembers is left behind by a purge",
+        ("machine/tasks/retention.py", "    memory.forget(entry, task)\n", ""),
+    ),
+    _broker(
+        "attempts are counted anew with each thing that is remembered",
+        ("machine/attempts/memory.py", "    if further:\n", "    if True:\n"),
+    ),
+    _broker(
+        "the first step is undone first",
+        ("machine/attempts/memory.py", "_PAGE_ROWS, is_back=True)", "_PAGE_ROWS)"),
+    ),
+    _broker(
+        "what a task took over is undone for the one that it runs again, too",
+        ("machine/workflows/undo.py", "is_undone=True, heir=heir.id), 0)", "heir=heir.id), known.undo_ms)"),
+    ),
+    _broker(
+        "a task runs again before the old one is undone",
+        ("machine/tasks/run_again.py", "({last} if last is not None else set())", "set()"),
+    ),
+    # ---- functions that wait, and promises ----------------------------------------------------------------
+    _broker(
+        "a function that begins to wait does not see what the same report ends",
+        ("machine/attempts/report.py", "not {FOLLOW, WAIT}.isdisjoint", "not {FOLLOW}.isdisjoint"),
+    ),
+    _broker(
+        "a function waits for what has ended",
+        (
+            "machine/workflows/awaiting.py",
+            "        if state in ENDS:\n            is_over = True\n        else:\n",
+            "        if True:\n",
+        ),
+    ),
+    _broker(
+        "what a function has waited for wakes it out of its next wait",
+        (
+            "machine/workflows/awaiting.py",
+            "        txn.delete(Table.KEYS, keys.child(id, ENDED, last.place, task.id, ON_DONE))\n",
+            "",
+        ),
+        (
+            "machine/workflows/dependencies.py",
+            "if child is None or keys.PLACE.pack(child.ready_index, child.ready_ordinal) != place:",
+            "if child is None:",
+        ),
+    ),
+    _broker(
+        "the time until which a function waits outlives its wait",
+        ("machine/tasks/moves.py", "if task.reason == Reason.ASLEEP and task.due:", "if False:"),
+    ),
+    _broker(
+        "a promise takes another answer",
+        (
+            "machine/tasks/promises.py",
+            "    return None if is_same else Conflict(",
+            "    return None if is_same or True else Conflict(",
+        ),
+    ),
+    # ---- limits of keys ------------------------------------------------------------------------------------
+    _broker(
+        "a key lets one more run than it says",
+        ("machine/limits/key_limits.py", "return self.running < self.slots", "return self.running <= self.slots"),
+    ),
+    _broker(
+        "a slot is lost with the lease that had it",
+        ("machine/limits/key_limits.py", "        _use(entry, _limit(entry, own.slots), -1)\n", "        pass\n"),
+    ),
+    _broker(
+        "who has the same order key starts at once",
+        ("machine/limits/key_limits.py", "        if not is_first:\n", "        if False:\n"),
+    ),
+    _broker(
+        "the next one with an order key is not told that it is its turn",
+        (
+            "machine/limits/key_limits.py",
+            "    next_ = first_in_order(entry.txn, own.order)\n    if next_ is None:",
+            "    next_ = None\n    if next_ is None:",
+        ),
+    ),
+    _broker(
+        "a rate counts every second start",
+        (
+            "machine/limits/key_limits.py",
+            "rate.taken(limit.moment_ns, entry.time_ms, count)",
+            "rate.taken(limit.moment_ns, entry.time_ms, count * (entry.index % 2))",
+        ),
+    ),
+    _broker(
+        "a rate that opens by itself wakes nobody",
+        (
+            "machine/limits/key_limits.py",
+            "            _set_timer(entry, limit, rate.opens_ms(limit.moment_ns))\n",
+            "            pass\n",
+        ),
+    ),
+    # ---- connections between nodes ---------------------------------------------------------------------------
+    _broker(
+        "that a process ended is not noticed",
+        (
+            "raft/transport/peer_table.py",
+            "dialed.is_refused, dialed.is_tried = is_refused, False",
+            "dialed.is_tried = False",
+        ),
+    ),
+    _broker(
+        "who has changed does not say so to the others",
+        (
+            "raft/transport/peer_table.py",
+            "        for dialed in self._dialed.values():\n            self._begin_anew(dialed)\n",
+            "        pass\n",
+        ),
+    ),
+    _broker(
+        "a node that came back is not dialed before the pause is over",
+        (
+            "raft/transport/peer_table.py",
+            "peer_is_there():\n            self._stop(peer)\n",
+            "peer_is_there():\n            pass\n",
+        ),
+        ("raft/transport/redial.py", "        self.due_ms = min(self.due_ms, now_ms)\n", ""),
+    ),
+    _broker(
+        "a connection with a directory that was replaced goes on",
+        ("raft/transport/peer_table.py", "                connection.end()\n", "                pass\n"),
+        ("raft/transport/peer_table.py", "                self._begin_anew(dialed)\n", "                pass\n"),
+    ),
+    # ---- who belongs to it -----------------------------------------------------------------------------------
+    _broker(
+        "a node whose disk was lost votes again under its old name",
+        (
+            "raft/identity.py",
+            "        elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:\n",
+            "        elif False:\n",
+        ),
+        (
+            "raft/voting.py",
+            "        if known is None or known.incarnation == incarnation or index > committed_index:\n",
+            "        if True:\n",
+        ),
+        (
+            "raft/voting.py",
+            "return is_one and (known is None or known.incarnation == incarnation)",
+            "return is_one",
+        ),
+    ),
+)

@@ -1,0 +1,60 @@
+"""``python -m tests.tools.peers``, behind ``make bench-peers``: tq beside other programs, in one run on one machine.
+
+Each does the same with the settings that suit it best. Needs redis-server, rabbitmq-server, PostgreSQL, Restate's
+server from npm, and what requirements.txt has.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+from itertools import chain
+from pathlib import Path
+
+from tests.tools.peers import tasks
+from tests.tools.peers.python import is_optimized
+from tests.tools.peers.steps import measure, restate
+from tq.bench import report
+from tq.bench.processes import end_on_sigterm
+
+PARTS = {
+    "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
+    "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.tools.peers", description=(__doc__ or "").partition("\n\n")[2]
+    )
+    parser.add_argument("part", nargs="?", choices=PARTS, help="without it both are measured")
+    parser.add_argument("--output", type=Path, help="write the tables there, between their markers")
+    parser.add_argument("--only", default="", help="peers whose name has this text")
+    options = parser.parse_args()
+    end_on_sigterm()
+    wanted = [PARTS[options.part]] if options.part else list(PARTS.values())
+    for program in (program for _table, _mark, programs in wanted for program in programs):
+        if shutil.which(program) is None:
+            print(f"{program} is not installed", file=sys.stderr)
+            return 1
+    for table, mark, _programs in wanted:
+        lines = []
+        for line in chain(table(options.only), slow_python()):
+            print(line, flush=True)
+            lines.append(line)
+        if options.output is not None:
+            markers = (f"<!-- {mark}: begin (written by make bench-peers) -->", f"<!-- {mark}: end -->")
+            report.write_between(options.output, "\n".join(lines), *markers)
+    return 0
+
+
+def slow_python() -> list[str]:
+    """What a reader must know if this Python is slower than those of most users."""
+    if is_optimized(sys.executable):
+        return []
+    return ["", "Measured with a Python that was built without optimizations."]
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,19 @@
+from __future__ import annotations
+
+import os
+
+from celery import Celery
+
+from tests.tools.peers import mark
+
+app = Celery("peers", broker=os.environ["PEERS_BROKER"])
+app.conf.task_ignore_result = True
+app.conf.broker_transport_options = {"confirm_publish": True}  # RabbitMQ answers only if it is asked to
+
+
+@app.task(acks_late=True)
+def ran() -> None:
+    mark.ran()
+
+
+submit = ran.delay

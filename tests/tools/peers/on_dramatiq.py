@@ -1,0 +1,18 @@
+from __future__ import annotations
+
+import os
+
+import dramatiq
+from dramatiq.brokers.redis import RedisBroker
+
+from tests.tools.peers import mark
+
+dramatiq.set_broker(RedisBroker(url=os.environ["PEERS_BROKER"]))
+
+
+@dramatiq.actor
+def ran() -> None:
+    mark.ran()
+
+
+submit = ran.send

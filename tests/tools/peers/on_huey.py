@@ -1,0 +1,17 @@
+from __future__ import annotations
+
+import os
+
+from huey import RedisHuey
+
+from tests.tools.peers import mark
+
+huey = RedisHuey("peers", url=os.environ["PEERS_BROKER"], results=False)
+
+
+@huey.task()
+def ran() -> None:
+    mark.ran()
+
+
+submit = ran

@@ -1,0 +1,54 @@
+"""RabbitMQ has queues, and leaves tasks to others: here a message is a task, and
+``python -m tests.tools.peers.on_rabbitmq`` its worker."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pika
+
+from tests.tools.peers import mark
+
+QUEUE = "peers"
+REFUSALS_MAX = 10_000
+PREFETCHED = 500
+
+
+def _channel() -> Any:
+    channel = pika.BlockingConnection(pika.URLParameters(os.environ["PEERS_BROKER"])).channel()
+    channel.queue_declare(QUEUE, durable=True, arguments={"x-queue-type": "quorum"})
+    return channel
+
+
+_publishing: list[Any] = []
+
+
+def submit() -> None:
+    """Returns when a majority of the nodes has synced it."""
+    if not _publishing:
+        _publishing.append(_channel())
+        _publishing[0].confirm_delivery()
+        for _ in range(REFUSALS_MAX):  # while a new queue has no leader
+            try:
+                _publish()
+                return
+            except pika.exceptions.NackError:
+                pass
+    _publish()
+
+
+def _publish() -> None:
+    _publishing[0].basic_publish("", QUEUE, b"x", mandatory=True)
+
+
+def _run(channel: Any, method: Any, _properties: Any, _body: bytes) -> None:
+    mark.ran()
+    channel.basic_ack(method.delivery_tag)
+
+
+if __name__ == "__main__":
+    consuming = _channel()
+    consuming.basic_qos(prefetch_count=PREFETCHED)
+    consuming.basic_consume(QUEUE, _run)
+    consuming.start_consuming()

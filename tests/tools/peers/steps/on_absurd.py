@@ -1,0 +1,39 @@
+"""A client of Absurd has one connection, so each of 50 functions has a client of its own."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import Any
+
+from absurd_sdk import Absurd
+
+from tests.tools.peers import mark
+from tests.tools.peers.steps import FUNCTIONS
+
+_own = threading.local()
+
+
+def _client() -> Absurd:
+    if not hasattr(_own, "client"):
+        _own.client = Absurd(os.environ["PEERS_BROKER"])
+        _own.client.register_task("steps")(steps)
+    return _own.client
+
+
+def steps(count: Any, context: Any) -> None:
+    for _ in range(count):
+        context.step("ran", mark.ran)
+
+
+def start(count: int) -> None:
+    _client().spawn("steps", count)
+
+
+def work() -> None:
+    _client().start_worker(poll_interval=1)
+
+
+if __name__ == "__main__":
+    for _ in range(FUNCTIONS):
+        threading.Thread(target=work).start()

@@ -1,0 +1,37 @@
+"""DBOS runs functions in the process that starts them, in threads."""
+
+from __future__ import annotations
+
+import os
+
+from dbos import DBOS
+
+from tests.tools.peers import mark
+from tests.tools.peers.steps import FUNCTIONS
+
+DBOS(
+    config={
+        "name": "peers",
+        "system_database_url": os.environ["PEERS_BROKER"],
+        "sys_db_pool_size": FUNCTIONS,
+        "log_level": "ERROR",
+    }
+)
+
+
+@DBOS.step()
+def ran() -> None:
+    mark.ran()
+
+
+@DBOS.workflow()
+def steps(count: int) -> None:
+    for _ in range(count):
+        ran()
+
+
+DBOS.launch()
+
+
+def start(count: int) -> None:
+    DBOS.start_workflow(steps, count)

@@ -1,0 +1,30 @@
+from __future__ import annotations
+
+import http.client
+import os
+import threading
+
+import restate
+
+from tests.tools.peers import mark
+
+service = restate.Service("peers")
+
+
+@service.handler()
+async def steps(context: restate.Context, count: int) -> None:
+    for _ in range(count):
+        await context.run_typed("ran", mark.ran)
+
+
+app = restate.app([service])
+_own = threading.local()
+
+
+def start(count: int) -> None:
+    if not hasattr(_own, "connection"):
+        _own.connection = http.client.HTTPConnection(os.environ["PEERS_BROKER"])
+    _own.connection.request("POST", "/peers/steps/send", str(count), {"content-type": "application/json"})
+    response = _own.connection.getresponse()
+    answer = response.read()
+    assert response.status == 202, answer

@@ -1,0 +1,69 @@
+"""Restate's server with a worker that it knows, on ports of their own. It sends no statistics to its makers."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tq.bench.processes import Ground, ProcessFailed, free_ports, pause_while_alive
+
+PROGRAM = Path(sys.prefix) / "npm/node_modules/@restatedev/restate-server-linux-x64/bin/restate-server"
+READY_SECONDS_MAX = 60.0
+
+
+def version() -> str:
+    return subprocess.run([PROGRAM, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
+
+
+def start(ground: Ground, environ: dict[str, str]) -> str:
+    """Returns the address that takes calls. environ: of the worker. Raises ProcessFailed."""
+    node, ingress, admin, worker = free_ports(4)
+    server = ground.process(
+        "restate",
+        [str(PROGRAM), "--no-logo"],
+        environ={
+            "RESTATE_DISABLE_TELEMETRY": "true",
+            "RESTATE_BASE_DIR": str(ground.folder / "restate-data"),
+            "RESTATE_NODE_NAME": "peers",
+            "RESTATE_DEFAULT_NUM_PARTITIONS": "2",  # one a core: they share no write
+            "RESTATE_LISTEN_MODE": "tcp",
+            "RESTATE_BIND_IP": "127.0.0.1",
+            "RESTATE_ADVERTISED_HOST": "127.0.0.1",
+            "RESTATE_BIND_PORT": str(node),
+            "RESTATE_INGRESS__BIND_PORT": str(ingress),
+            "RESTATE_ADMIN__BIND_PORT": str(admin),
+        },
+    )
+    server.start()
+    argv = [
+        sys.executable,
+        "-m",
+        "hypercorn",
+        "--bind",
+        f"127.0.0.1:{worker}",
+        "tests.tools.peers.steps.on_restate:app",
+    ]
+    ground.process("restate-worker", argv, environ=environ).start()
+    body = json.dumps({"uri": f"http://127.0.0.1:{worker}"})
+    end = time.monotonic() + READY_SECONDS_MAX
+    while not _registered(admin, body):
+        if time.monotonic() > end or not server.alive:
+            raise ProcessFailed(f"Restate does not start\n{server.tail()}\n{ground.processes[-1].tail()}")
+        pause_while_alive(server)
+    return f"127.0.0.1:{ingress}"
+
+
+def _registered(admin: int, body: str) -> bool:
+    """Whether the server has found the worker's functions."""
+    connection = http.client.HTTPConnection("127.0.0.1", admin, timeout=READY_SECONDS_MAX)
+    try:
+        connection.request("POST", "/deployments", body, {"content-type": "application/json"})
+        return connection.getresponse().status in (200, 201)
+    except OSError:
+        return False
+    finally:
+        connection.close()

@@ -1,0 +1,119 @@
+"""``make release``: build what others install into dist/, and try it where nothing else is.
+
+A release has a commit that it can name, and a version that the changelog names with its day. What is built is installed
+from the wheel and from the source archive by each Python that is there, into an environment of its own, and runs a task
+that tq-client submits from another one. SHA256SUMS is written last: without it, something failed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+from tq.bench.processes import free_ports
+from tq.revision import revision
+
+ROOT = Path(__file__).parents[2]
+DIST = ROOT / "dist"
+PYTHON_MIN = 11  # of 3.x
+TASKS = """
+from tq import App
+
+app = App()
+
+
+@app.task
+def add(a: int, b: int) -> int:
+    return a + b
+"""
+USE = "from tasks import add; print(add.submit(20, 22).result(timeout=60))"
+
+
+def refusal(version: str, changelog: str, changed: str) -> str | None:
+    """Why this cannot be released now. changed: what git says of the tree."""
+    if changed:
+        return f"the tree is changed; commit first:\n{changed.rstrip()}"
+    if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", changelog, re.MULTILINE):
+        return f'docs/changelog.md does not name {version} with its day: "## {version} - YYYY-MM-DD"'
+    return None
+
+
+def pythons() -> Iterator[Path]:
+    """One of each version, as shells and pyenv have them."""
+    folders = [*map(Path, os.environ["PATH"].split(os.pathsep)), *Path.home().glob(".pyenv/versions/*/bin")]
+    for minor in range(PYTHON_MIN, 100):
+        for python in (folder / f"python3.{minor}" for folder in folders):
+            if python.exists() and not subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
+                yield python
+                break
+
+
+def run(*command: str | Path, cwd: Path = ROOT, **environ: str) -> str:
+    done = subprocess.run(
+        command, cwd=cwd, env={**os.environ, **environ}, stdout=subprocess.PIPE, text=True, timeout=600, check=True
+    )
+    return done.stdout
+
+
+def install(python: Path, archive: Path, folder: Path) -> Path:
+    """Whatever this Python has beside its own library stays out of it. Returns where its programs are."""
+    run(python, "-m", "venv", folder)
+    run(folder / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check", archive, cwd=folder)
+    return folder / "bin"
+
+
+def try_out(python: Path, archive: Path, client: Path, version: str) -> None:
+    with tempfile.TemporaryDirectory(prefix="tq-release-") as name:
+        folder = Path(name)
+        here, there = install(python, archive, folder / "env"), install(python, client, folder / "client")
+        said = run(here / "tq", "--version", cwd=folder).strip()
+        assert said == f"tq {version} ({revision()})", said
+        (folder / "tasks.py").write_text(TASKS)
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        options = [
+            f"--{name}={address}" for name, address in zip(("listen", "metrics", "http"), addresses, strict=True)
+        ]
+        with (folder / "log").open("w+") as log:
+            dev = subprocess.Popen([here / "tq", "dev", "tasks", *options], cwd=folder, stdout=log, stderr=log)
+            try:
+                assert run(there / "python", "-c", USE, cwd=folder, TQ_BROKERS=addresses[0]) == "42\n"
+            except BaseException:
+                log.seek(0)
+                print(log.read(), file=sys.stderr)
+                raise
+            finally:
+                dev.send_signal(signal.SIGINT)
+                dev.wait(timeout=60)
+
+
+def main() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+    changelog = (ROOT / "docs" / "changelog.md").read_text("utf-8")
+    why_not = refusal(version, changelog, run("git", "status", "--porcelain"))
+    if why_not:
+        sys.exit(f"no release: {why_not}")
+    shutil.rmtree(DIST, ignore_errors=True)
+    run(sys.executable, "-m", "hatchling", "build", "-d", DIST)
+    archives = sorted(DIST.iterdir())
+    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", DIST, cwd=ROOT / "deploy" / "client")
+    (client,) = {*DIST.iterdir()} - {*archives}
+    for python in pythons():
+        for archive in archives:
+            print(f"{archive.name} with {python.name}", flush=True)
+            try_out(python, archive, client, version)
+    sums = [f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n" for archive in [*archives, client]]
+    (DIST / "SHA256SUMS").write_text("".join(sums))
+    print(f"{revision()} is {version}: {DIST}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,161 @@
+"""Functions that remember: an order pays, asks, books, sleeps, waits for its delivery, and fails if that is its plan.
+
+The same program runs on both event loops, in threads and in child processes. What it does to the world stands in the
+ledger, which is not tq's.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+from typing import Any, Final
+
+import anyio
+
+from tests.tools.torture.ledger import LOST, SOLD_OUT, Ledger
+from tests.tools.torture.work import ANSWERS, ORDERS
+from tq import App, Fatal, Retry, WaitTimeout, current, group, sleep, step
+from tq.worker.attempts import side_channel
+
+SLEEP_SECONDS: Final = 0.5
+FAILS_OF_10: Final = 1
+RETRY: Final = Retry(max_attempts=50, backoff_base=0.1, cap=0.5)
+
+LEDGER = Ledger(Path(os.environ["TQ_TORTURE_HISTORY"]))
+DRAW = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
+side_channel.PATIENCE_MS = DRAW.choice((0, 100, 1_000))  # so that most waits end in another run than they began in
+
+app = App()
+allowed = app.promise("allowed", str, queue=ANSWERS)
+delivered = app.promise("delivered", str, queue=ANSWERS)
+
+
+class Busy(Exception):
+    """The service that a step needs cannot help just now."""
+
+
+def ran(name: str, order: str, **more: str) -> str:
+    """Written first, then it may fail. Returns the step's id."""
+    ctx = current()
+    LEDGER.write("ran", step=name, order=order, fence=ctx.fence, key=ctx.step_id, **more)
+    if DRAW.randrange(10) < FAILS_OF_10:
+        raise Busy(name)
+    return ctx.step_id
+
+
+@app.task(queue=ORDERS, retry=RETRY)
+def refund(order: str) -> None:
+    LEDGER.write("undone", step="charge", order=order, key=current().step_id, receipt=charge.result())
+
+
+@app.task(queue=ORDERS, retry=RETRY)
+def unbook(order: str, plan: str) -> None:
+    LEDGER.write("undone", step="book", order=order, key=current().step_id)
+
+
+@app.task(queue=ORDERS, retry=RETRY)
+def book(order: str, plan: str) -> None:
+    ran("book", order)
+    if plan == SOLD_OUT:
+        raise Fatal(plan)
+
+
+@app.task(queue=ORDERS, retry=RETRY)
+async def pack(part: int) -> int:
+    return part
+
+
+# ---- on the event loops --------------------------------------------------------------------------------
+
+
+@step
+async def draw(order: str) -> str:
+    token = f"{DRAW.getrandbits(64):x}"
+    ran("draw", order)
+    return token
+
+
+@step(undo=refund)
+async def charge(order: str) -> str:
+    return f"receipt {ran('charge', order)}"
+
+
+@step
+async def send(order: str, token: str) -> None:
+    ran("send", order, token=token)
+
+
+@step
+async def wrap(order: str, part: int) -> int:
+    return part
+
+
+async def sell(order: str, plan: str) -> list[str]:
+    token = await draw(order)
+    receipt = await charge(order)
+    said: list[str] = []
+
+    async def ask() -> None:
+        said.append(await allowed.task(order))
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(ask)
+        tasks.start_soon(book.options(undo=unbook).task(order, plan).aresult)
+        for part in range(3):
+            tasks.start_soon(wrap, order, part)
+    assert await group(pack.task(part) for part in range(3)) == [0, 1, 2]
+    await sleep(SLEEP_SECONDS)
+    try:
+        signature = await delivered.task(key=order).aresult(timeout=SLEEP_SECONDS)
+    except WaitTimeout:
+        signature = await delivered.task(key=order)
+    await send(order, token)
+    if plan == LOST:
+        raise Fatal("it came back")
+    return [token, receipt, *said, signature]
+
+
+# ---- in threads and child processes --------------------------------------------------------------------
+
+
+@step
+def draw_here(order: str) -> str:
+    token = f"{DRAW.getrandbits(64):x}"
+    ran("draw", order)
+    return token
+
+
+@step(undo=refund)
+def charge_here(order: str) -> str:
+    return f"receipt {ran('charge', order)}"
+
+
+@step
+def send_here(order: str, token: str) -> None:
+    ran("send", order, token=token)
+
+
+def sell_here(order: str, plan: str) -> list[str]:
+    token = draw_here(order)
+    receipt = charge_here(order)
+    said = allowed.task(order).result()
+    book.options(undo=unbook).task(order, plan).result()
+    assert group(pack.task(part) for part in range(3)).result() == [0, 1, 2]
+    sleep(SLEEP_SECONDS)
+    try:
+        signature = delivered.task(key=order).result(timeout=SLEEP_SECONDS)
+    except WaitTimeout:
+        signature = delivered.task(key=order).result()
+    send_here(order, token)
+    if plan == LOST:
+        raise Fatal("it came back")
+    return [token, receipt, said, signature]
+
+
+SELLERS: Final[tuple[Any, ...]] = (
+    app.task(name="sell-trio", queue=ORDERS, retry=RETRY)(sell),
+    app.task(name="sell-asyncio", queue=ORDERS, retry=RETRY, runtime="asyncio")(sell),
+    app.task(name="sell-thread", queue=ORDERS, retry=RETRY)(sell_here),
+    app.task(name="sell-process", queue=ORDERS, retry=RETRY, executor="process")(sell_here),
+)

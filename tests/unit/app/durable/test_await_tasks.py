@@ -1,0 +1,781 @@
+"""Functions that sleep, and wait for tasks: they take no slot meanwhile, and submit nothing twice."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+import anyio
+import pytest
+import structlog
+import trio
+
+from tests.unit.app.steps_rig import Runs
+from tq import (
+    App,
+    BatchRefused,
+    Fatal,
+    InvalidState,
+    Retry,
+    TaskFailed,
+    WaitTimeout,
+    current,
+    group,
+    limits,
+    sleep,
+    step,
+)
+from tq.app.workflows import submit
+from tq.model.enums import Outcome
+from tq.protocol import messages as m
+from tq.statemachine.command_fields import is_wait
+from tq.testing import MemoryBroker, memory_broker
+from tq.testing.worker import Writes
+from tq.verdicts import Stopped
+from tq.worker.context import Context
+from tq.worker.durable.suspension import Awaited
+
+app = App()
+done: list[Any] = []
+
+
+@pytest.fixture
+def broker() -> Iterator[MemoryBroker]:
+    done.clear()
+    with memory_broker() as broker, app.use(broker.client):
+        broker.worker(app)
+        yield broker
+
+
+@app.task
+def add(a: int, b: int) -> int:
+    done.append((a, b))
+    return a + b
+
+
+@app.task
+def slow() -> str:
+    done.append("slow")
+    sleep(90)
+    return "slow"
+
+
+@app.task
+def fails() -> None:
+    raise Fatal("no")
+
+
+@step
+async def tell(text: str) -> None:
+    done.append(text)
+
+
+@step
+def tell_plainly(text: str) -> None:
+    done.append(text)
+
+
+# ---- sleeping ------------------------------------------------------------------------------------------
+
+
+@app.task
+async def sleeper(seconds: float) -> str:
+    done.append("runs")
+    await tell("before")
+    await sleep(seconds)
+    await tell("after")
+    return "rested"
+
+
+@app.task(runtime="asyncio")
+async def sleeper_on_asyncio(seconds: float) -> str:
+    return await sleeper(seconds)
+
+
+@pytest.mark.parametrize("task", [sleeper, sleeper_on_asyncio])
+def test_a_function_that_sleeps_for_long_takes_no_slot(broker: MemoryBroker, task: Any) -> None:
+    handle = task.submit(100)
+    broker.advance(50)
+    assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
+    assert handle.result(timeout=60) == "rested"
+    assert handle.status().ended_at - handle.status().created_at == pytest.approx(100, abs=1)
+    assert done == ["runs", "before", "runs", "after"]
+    assert handle.status().attempt == 1
+
+
+@pytest.mark.parametrize("seconds", [2, -2])
+def test_a_short_sleep_is_slept_here(broker: MemoryBroker, seconds: float) -> None:
+    """Also one until a time that is over."""
+    assert sleeper.submit(seconds).result(timeout=10) == "rested"
+    assert done == ["runs", "before", "after"]
+
+
+@app.task
+def rests_for_days() -> None:
+    sleep(timedelta(days=2))
+
+
+def test_a_length_of_time_is_slept_too(broker: MemoryBroker) -> None:
+    handle = rests_for_days.submit()
+    handle.result()
+    assert handle.status().ended_at - handle.status().created_at == pytest.approx(2 * 86_400, abs=1)
+
+
+@app.task
+async def stubborn() -> str:
+    try:
+        await sleep(100)
+    except BaseException:  # noqa: BLE001 - also of its being put aside
+        await tell("late")
+    return "done"
+
+
+def test_a_function_that_is_put_aside_begins_nothing_more(broker: MemoryBroker) -> None:
+    assert stubborn.submit().result(timeout=200) == "done"
+    assert done == []
+
+
+@app.task
+async def goes_on() -> str:
+    return await _goes_on(trio.sleep)
+
+
+@app.task(runtime="asyncio")
+async def goes_on_on_asyncio() -> str:
+    return await _goes_on(asyncio.sleep)
+
+
+async def _goes_on(nap: Any) -> str:
+    done.append("runs")
+    try:
+        await sleep(100)
+    except Stopped:
+        while True:
+            await nap(1)
+    return "done"
+
+
+@pytest.mark.parametrize("task", [goes_on, goes_on_on_asyncio])
+def test_what_goes_on_of_a_function_that_is_put_aside_is_cancelled(broker: MemoryBroker, task: Any) -> None:
+    handle = task.submit()
+    broker.advance(12)
+    broker.advance(8)
+    assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
+    assert handle.result(timeout=100) == "done"
+    assert done == ["runs", "runs"]
+    assert (handle.status().attempt, handle.status().crashes) == (1, 0)
+
+
+# ---- tasks ---------------------------------------------------------------------------------------------
+
+
+@app.task
+async def awaits() -> list[Any]:
+    done.append("runs")
+    return [await add.task(1, 2), await slow.task(), await group(add.task(n, n) for n in range(3))]
+
+
+@app.task(runtime="asyncio")
+async def awaits_on_asyncio() -> list[Any]:
+    return await awaits()
+
+
+@app.task
+def awaits_plainly() -> list[Any]:
+    done.append("runs")
+    return [add.task(1, 2).result(), slow.task().result(), group(add.task(n, n) for n in range(3)).result()]
+
+
+@pytest.mark.parametrize("task", [awaits, awaits_on_asyncio, awaits_plainly])
+def test_what_a_function_waits_for_is_submitted_once(broker: MemoryBroker, task: Any) -> None:
+    assert task.submit().result(timeout=200) == [3, "slow", [0, 2, 4]]
+    assert sorted(map(str, done)) == sorted(map(str, ["runs", "runs", "slow", "slow", (1, 2), (0, 0), (1, 1), (2, 2)]))
+
+
+@app.task(runtime="asyncio")
+async def side_by_side() -> list[Any]:
+    done.append("runs")
+    return await asyncio.gather(*[wait_and_tell(n) for n in range(3)])
+
+
+async def wait_and_tell(n: int) -> int:
+    await sleep(20 * n)
+    await tell(str(n))
+    return await add.task(n, 0)
+
+
+def test_branches_wait_side_by_side(broker: MemoryBroker) -> None:
+    handle = side_by_side.submit()
+    assert handle.result(timeout=60) == [0, 1, 2]
+    assert handle.status().ended_at - handle.status().created_at < 45
+    assert [one for one in done if one != "runs"] == ["0", (0, 0), "1", (1, 0), "2", (2, 0)]
+
+
+@app.task
+async def waits_for_handles() -> list[Any]:
+    await tell("before")
+    handle, members = await slow.asubmit(), await group(add.task(n, n) for n in range(3)).asubmit()
+    return [await handle.aresult(), await members.aresults()]
+
+
+@app.task
+def waits_for_handles_plainly() -> list[Any]:
+    tell_plainly("before")
+    handle, members = slow.submit(), group(add.task(n, n) for n in range(3)).submit()
+    return [handle.result(), members.results()]
+
+
+@pytest.mark.parametrize("task", [waits_for_handles, waits_for_handles_plainly])
+def test_a_function_that_waits_for_what_it_has_submitted_takes_no_slot(broker: MemoryBroker, task: Any) -> None:
+    handle = task.submit()
+    broker.advance(50)
+    assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
+    assert handle.result(timeout=100) == ["slow", [0, 2, 4]]
+    assert sorted(map(str, done)) == sorted(map(str, ["before", "slow", "slow", (0, 0), (1, 1), (2, 2)]))
+
+
+@app.task(retry=Retry(max_attempts=1))
+def is_odd(number: int) -> int:
+    if number % 2:
+        return number
+    raise ValueError(number)
+
+
+@app.task
+async def goes_on_long_after() -> list[Any]:
+    kept = await group((is_odd.task(n) for n in (1, 2)), failed="keep")
+    members = await group(add.task(n, n) for n in range(3)).asubmit()
+    results = await members.aresults()
+    await sleep(100)
+    return [str(kept), results]
+
+
+def test_results_of_groups_are_remembered_for_longer_than_they_are_kept(broker: MemoryBroker) -> None:
+    broker.client.set_queue("default", result_ttl=20)
+    assert goes_on_long_after.submit().result(timeout=200) == ["[1, RemoteError('ValueError: 2')]", [0, 2, 4]]
+
+
+@app.task
+def waits_without_steps() -> str:
+    done.append("runs")
+    return slow.submit().result()
+
+
+def test_a_function_without_steps_does_not_run_again_because_it_waits(broker: MemoryBroker) -> None:
+    assert waits_without_steps.submit().result(timeout=100) == "slow"
+    assert done.count("runs") == 1
+
+
+@app.task
+async def sees_failure() -> str:
+    try:
+        await fails.task()
+    except TaskFailed as error:
+        await tell(str(error.remote))
+    await sleep(30)
+    return "went on"
+
+
+def test_a_task_that_fails_raises_what_its_handle_would(broker: MemoryBroker) -> None:
+    assert sees_failure.submit().result(timeout=60) == "went on"
+    assert done == ["tq.verdicts.Fatal: no"]
+
+
+@app.task
+async def flaky() -> str:
+    done.append("flaky")
+    if done.count("flaky") == 1:
+        raise Fatal("not yet")
+    return "works"
+
+
+@app.task
+async def needs_flaky() -> str:
+    done.append("runs")
+    return f"{await add.task(1, 2)} {await flaky.task()}"
+
+
+def test_an_error_of_a_task_ends_the_function_and_a_retry_begins_with_that_task(broker: MemoryBroker) -> None:
+    handle = needs_flaky.submit()
+    with pytest.raises(TaskFailed, match="not yet"):
+        handle.result(timeout=60)
+    assert (handle.status().reason, handle.status().attempt) == ("permanent", 1)
+    handle.retry()
+    assert handle.result(timeout=60) == "3 works"
+    assert done == ["runs", (1, 2), "flaky", "runs", "flaky"]
+
+
+@app.task
+async def works_when_mended(name: str) -> str:
+    done.append(name)
+    if done.count(name) == 1:
+        raise Fatal("not yet")
+    return name
+
+
+@app.task(retry=Retry(max_attempts=2, backoff_base=1))
+async def fails_by_its_own_error() -> str:
+    try:
+        return await works_when_mended.task("a")
+    except TaskFailed as error:
+        raise ValueError("no a") from error
+
+
+@app.task
+async def fails_by_two() -> str:
+    async with trio.open_nursery() as nursery:
+        for name in ("a", "b"):
+            nursery.start_soon(works_when_mended.task(name).aresult)
+    return "a"
+
+
+@pytest.mark.parametrize("task", [fails_by_its_own_error, fails_by_two])
+def test_a_retry_begins_with_all_tasks_because_of_which_the_function_failed(broker: MemoryBroker, task: Any) -> None:
+    handle = task.submit()
+    with pytest.raises(TaskFailed, match="not yet"):
+        handle.result(timeout=60)
+    handle.retry()
+    assert handle.result(timeout=60) == "a"
+
+
+class SecondFailure(Writes):
+    """The worker dies that is about to report it."""
+
+    def kills(self, out: list[m.Message]) -> bool:
+        before = self.count
+        reports = [item for message in out if isinstance(message, m.TaskResult) for item in message.items]
+        self.count += sum(item[2] == Outcome.FAIL for item in reports)
+        return before < 2 <= self.count
+
+
+@app.task
+def needs_flaky_plainly() -> str:
+    done.append("runs")
+    return f"{add.task(1, 2).result()} {flaky.task().result()}"
+
+
+@pytest.mark.parametrize("task", [needs_flaky, needs_flaky_plainly])
+def test_what_has_failed_a_function_is_not_retried_because_its_worker_died(task: Any) -> None:
+    """An answer to a promise would be lost."""
+    done.clear()
+    with memory_broker() as broker, app.use(broker.client):
+        failures = SecondFailure(0)
+        for _ in range(2):
+            broker.worker(app).writes = failures
+        handle = task.submit()
+        with pytest.raises(TaskFailed, match="not yet"):
+            handle.result(timeout=60)
+        assert done == ["runs", (1, 2), "flaky", "runs"]
+        handle.retry()
+        assert handle.result(timeout=60) == "3 works"
+
+
+@app.task
+async def gives_up() -> str:
+    try:
+        return await slow.task().aresult(timeout=20)
+    except WaitTimeout:
+        await tell("too late")
+    await sleep(100)
+    return "went on"
+
+
+def test_a_time_out_counts_from_the_first_beginning(broker: MemoryBroker) -> None:
+    """What it waited for has ended when the function runs again, which does not take another way for that."""
+    handle = gives_up.submit()
+    assert handle.result(timeout=200) == "went on"
+    assert done.count("too late") == 1
+    assert handle.status().ended_at - handle.status().created_at == pytest.approx(120, abs=2)
+
+
+@app.task
+async def waits_for_at_most(seconds: float) -> str:
+    return await slow.task().aresult(timeout=seconds)
+
+
+def test_a_time_out_beyond_all_measure_is_one(broker: MemoryBroker) -> None:
+    assert waits_for_at_most.submit(1e200).result(timeout=200) == "slow"
+
+
+@app.task(retry=Retry(max_attempts=1))
+async def fails_and_is_slow() -> None:
+    if not done:
+        raise Fatal("no")
+    await sleep(1_000)
+
+
+@app.task
+async def gives_up_the_second_time() -> str:
+    try:
+        await fails_and_is_slow.task().aresult(timeout=50)
+    except WaitTimeout:
+        return "too late"
+    return "in time"
+
+
+def test_a_time_out_begins_anew_with_the_task_that_is_retried(broker: MemoryBroker) -> None:
+    handle = gives_up_the_second_time.submit()
+    broker.advance(200)
+    assert handle.status().state == "dead"
+    done.append("mended")
+    handle.retry()
+    assert handle.result(timeout=100) == "too late"
+    assert handle.status().ended_at - handle.status().created_at == pytest.approx(250, abs=2)
+
+
+@app.task
+async def has_a_limit() -> str:
+    with trio.move_on_after(30):
+        await slow.task()
+    return "in time"
+
+
+@app.task(runtime="asyncio")
+async def has_a_limit_on_asyncio() -> str:
+    try:
+        async with asyncio.timeout(30):
+            await slow.task()
+    except TimeoutError:
+        return "in time"
+    return "late"
+
+
+@app.task(runtime="asyncio")
+async def waits_for_so_long() -> str:
+    try:
+        await asyncio.wait_for(slow.task(), 30)
+    except TimeoutError:
+        return "in time"
+    return "late"
+
+
+@app.task(runtime="asyncio")
+async def has_a_limit_of_anyio() -> str:
+    with anyio.move_on_after(30):
+        await slow.task()
+    return "in time"
+
+
+@pytest.mark.parametrize("task", [has_a_limit, has_a_limit_on_asyncio, has_a_limit_of_anyio, waits_for_so_long])
+def test_a_wait_within_a_time_out_of_the_event_loop_stays_at_its_worker(broker: MemoryBroker, task: Any) -> None:
+    handle = task.submit()
+    assert handle.result(timeout=40) == "in time"
+
+
+def test_the_log_tells_who_keeps_a_slot_for_long() -> None:
+    clock = Runs(slow)
+    waits = Context(bytes(16), "t", "q", 1, 0, 1, None, {}, None, clock).remembering().waits
+    with structlog.testing.capture_logs() as logs, waits.awaiting(Awaited({}, None, is_timed=True)):
+        for clock.now in (59_999, 60_000, 200_000):
+            waits.check_patience()
+            assert len(logs) == (clock.now >= 60_000)
+
+
+@app.task
+async def sleeps_for_so_long() -> str:
+    with trio.move_on_after(10) as scope:
+        await sleep(30)
+    await tell("goes on")
+    await sleep(100)
+    return "cut off" if scope.cancelled_caught else "rested"
+
+
+def test_a_sleep_that_was_cut_off_is_so_in_later_runs(broker: MemoryBroker) -> None:
+    assert sleeps_for_so_long.submit().result(timeout=200) == "cut off"
+
+
+@app.task(runtime="asyncio")
+async def asks_a_slow_service() -> None:
+    async with asyncio.timeout(500):
+        await asyncio.sleep(300)
+
+
+@app.task(runtime="asyncio")
+async def sleeps_beside_a_step() -> str:
+    _, rested = await asyncio.gather(step(key="slow")(asks_a_slow_service.function)(), sleeper(1_000))
+    return str(rested)
+
+
+def test_time_outs_of_others_hold_up_no_function_that_waits(broker: MemoryBroker) -> None:
+    asks_a_slow_service.submit()
+    broker.advance(1)
+    handle = sleeper_on_asyncio.submit(100)
+    beside = sleeps_beside_a_step.submit()
+    broker.advance(50)
+    assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
+    broker.advance(350)
+    assert (beside.status().state, beside.status().reason) == ("waiting", "asleep")
+
+
+@step
+async def waits_within() -> None:
+    await sleep(1)
+
+
+@app.task
+async def wrong() -> None:
+    with pytest.raises(InvalidState, match="within a step"):
+        await waits_within()
+
+
+def test_a_step_does_not_wait(broker: MemoryBroker) -> None:
+    wrong.submit().result(timeout=10)
+
+
+def test_a_cancel_ends_a_function_that_waits_and_what_it_waits_for(broker: MemoryBroker) -> None:
+    handle = awaits.submit()
+    broker.advance(50)
+    assert handle.cancel() == "cancelled"
+    assert [task.state for task in broker.client.list(type=slow.name).tasks] == ["cancelled"]
+
+
+def test_a_cancel_names_all_tasks_that_a_function_waits_for() -> None:
+    """Also more than one wait may have."""
+    memory = Context(bytes(16), "t", "q", 1, 0, 1, None, {}).remembering()
+    ids = [number.to_bytes(16) for number in range(limits.AWAITED_MAX + 2)]
+    with memory.waits.owning(*ids):
+        body = memory.waits.abandoned()
+    assert is_wait(body)
+    assert {*(id for id, _is_own in body[0]), *body[3]} == set(ids)
+
+
+@app.task
+async def is_cancelled_while_it_submits() -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(slow.task().aresult)
+        await app.handle(current().id).acancel()
+
+
+def test_a_cancel_ends_what_a_function_is_about_to_wait_for(broker: MemoryBroker) -> None:
+    handle = is_cancelled_while_it_submits.submit()
+    broker.advance(10)
+    states = [handle.status().state, *(task.state for task in broker.client.list(type=slow.name).tasks)]
+    assert states == ["cancelled", "cancelled"]
+
+
+@app.task(runtime="asyncio", retry=Retry(max_attempts=1))
+async def fails_beside() -> None:
+    async def fails() -> None:
+        raise OSError
+
+    await tell("before")
+    await asyncio.gather(add.task(1, 2), fails())
+
+
+def test_a_function_that_has_failed_submits_nothing_more(broker: MemoryBroker) -> None:
+    handle = fails_beside.submit()
+    broker.advance(10)
+    assert handle.status().state == "dead"
+    assert broker.client.list(type=add.name).tasks == []
+
+
+@app.task
+async def awaits_what_others_do() -> str:
+    return await slow.options(unique="slow").task()
+
+
+def test_a_cancel_of_a_function_leaves_tasks_of_others(broker: MemoryBroker) -> None:
+    other = slow.options(unique="slow").submit()
+    handle = awaits_what_others_do.submit()
+    broker.advance(50)
+    assert handle.cancel() == "cancelled"
+    assert other.result(timeout=100) == "slow"
+
+
+@app.task
+async def takes_what_names_others(**options: str) -> int:
+    await tell("before")
+    return await add.options(**options).task(1, 2)
+
+
+@pytest.mark.parametrize("options", [{"idempotency_key": "sum"}, {"id": str(uuid.UUID(int=7))}])
+def test_an_id_or_key_of_another_task_is_a_conflict(broker: MemoryBroker, options: Any) -> None:
+    add.options(**options).submit(3, 4)
+    handle = takes_what_names_others.submit(**options)
+    with pytest.raises(TaskFailed, match="is taken by a task with other content"):
+        handle.result(timeout=3_600)
+
+
+@app.task
+async def takes_a_member_of_others(id: str) -> None:
+    await tell("before")
+    await group([add.options(id=id).task(1, 2), add.task(3, 4)], name="mine")
+
+
+@app.task(retry=Retry(max_attempts=1))
+async def submits_many_with_an_id(id: str, *, atomic: bool) -> list[str]:
+    await tell("before")
+    handles = await add.options(id=id).asubmit_many([(1, 2)], atomic=atomic)
+    return [one.outcome for one in handles]
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_an_id_of_another_task_is_a_conflict_in_a_batch(broker: MemoryBroker, *, atomic: bool) -> None:
+    taken, known = (str(uuid.UUID(int=number)) for number in (7, 8))
+    add.options(id=taken).submit(3, 4)
+    add.options(id=known, headers={"trace": "1"}).submit(1, 2)
+    with pytest.raises(TaskFailed, match="taken by a task with other content"):
+        submits_many_with_an_id.submit(taken, atomic=atomic).result(timeout=100)
+    assert submits_many_with_an_id.submit(known, atomic=atomic).result(timeout=100) == ["duplicate"]
+
+
+def test_a_member_of_another_group_is_a_conflict(broker: MemoryBroker) -> None:
+    id = str(uuid.UUID(int=7))
+    group([add.options(id=id).task(1, 2)]).submit()
+    with pytest.raises(TaskFailed, match="in another group already"):
+        takes_a_member_of_others.submit(id).result(timeout=3_600)
+
+
+def test_a_task_that_an_earlier_run_has_submitted_with_other_headers_is_known(broker: MemoryBroker) -> None:
+    id = str(uuid.UUID(int=7))
+    add.options(id=id, headers={"trace": "1"}).submit(1, 2)
+    assert takes_what_names_others.submit(id=id).result(timeout=100) == 3
+
+
+@app.task
+async def submits() -> str:
+    handle = await add.asubmit(1, 2)
+    await tell("before")
+    other = await add.asubmit(3, 4)
+    await sleep(100)
+    assert await other.aresult() == 7
+    return handle.id != other.id and "done"
+
+
+def test_a_later_run_does_not_submit_again(broker: MemoryBroker) -> None:
+    assert submits.submit().result(timeout=200) == "done"
+    assert done.count((1, 2)) == done.count((3, 4)) == 1
+
+
+@app.task
+async def submits_beside_its_first_step() -> str:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(add.asubmit, 1, 2)
+        await trio.lowlevel.checkpoint()
+        nursery.start_soon(tell, "first")
+    if current().attempt == 1:
+        raise OSError
+    return "done"
+
+
+def test_what_was_on_its_way_when_the_first_step_began_is_not_submitted_again(broker: MemoryBroker) -> None:
+    assert submits_beside_its_first_step.submit().result(timeout=100) == "done"
+    broker.advance(10)
+    assert done == ["first", (1, 2)]
+
+
+@app.task
+async def adds_to_its_group() -> int:
+    await tell("before")
+    await current().group.asubmit(add.task(1, 2))
+    await sleep(100)
+    return 0
+
+
+@pytest.mark.parametrize("dies_at", range(4))
+def test_a_later_run_adds_nothing_again_to_its_group(dies_at: int) -> None:
+    with memory_broker() as broker, app.use(broker.client):
+        writes = Writes(dies_at)
+        for _ in range(2):
+            broker.worker(app).writes = writes
+        assert group([adds_to_its_group.task()]).submit().results(timeout=200) == [0, 3]
+
+
+@app.task
+async def submits_much(*, first: bool) -> list[Any]:
+    """Before its first step, or after it."""
+    numbers = [1, 2]
+    if not first:
+        await tell("before")
+    many = await add.asubmit_many((n, 10) for n in numbers)
+    flow = await add.task(*numbers).then(add, 20).asubmit()
+    members = await group(add.task(n, 30) for n in numbers).asubmit()
+    none = await add.asubmit_many([])
+    numbers.clear()
+    await sleep(100)
+    assert not none
+    return [*[one.id for one in (*many, *flow.steps, members)], await flow.aresult(), await members.aresults()]
+
+
+@app.task
+def submits_much_plainly(*, first: bool) -> list[Any]:
+    if not first:
+        tell_plainly("before")
+    many = add.submit_many([(1, 10), {"a": 2, "b": 10}])
+    flow = add.task(1, 2).then(add, 20).submit()
+    members = group(add.task(n, 30) for n in (1, 2)).submit()
+    sleep(100)
+    return [*[one.id for one in (*many, *flow.steps, members)], flow.result(), members.results()]
+
+
+@pytest.mark.parametrize("first", [True, False])
+@pytest.mark.parametrize("task", [submits_much, submits_much_plainly])
+def test_a_later_run_does_not_submit_many_tasks_or_workflows_again(
+    broker: MemoryBroker, task: Any, *, first: bool
+) -> None:
+    handle = task.submit(first=first)
+    *ids, last, members = handle.result(timeout=200)
+    assert handle.status().ended_at - handle.status().created_at == pytest.approx(100, abs=5)
+    assert (last, members) == (23, [31, 32])
+    assert sorted(one for one in done if one != "before") == [(1, 2), (1, 10), (1, 30), (2, 10), (2, 30), (3, 20)]
+    there = {one.id for one in broker.client.list(type=add.name).tasks}
+    assert set(ids[:-1]) <= there
+
+
+@app.task
+async def submits_a_large_group() -> int:
+    await tell("before")
+    each = add.options(queue="small", headers={"attempt": str(current().attempt)})
+    handle = await group(each.task(number, 0) for number in range(10)).asubmit()
+    return (await handle.aprogress()).total
+
+
+def test_a_later_run_submits_the_rest_of_a_workflow_that_takes_several_requests(
+    broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its tasks have other headers then."""
+    monkeypatch.setattr(submit, "PART_BYTES_MAX", 50)
+    broker.client.set_queue("small", max_length=5)
+    broker.client.pause("small")
+    handle = submits_a_large_group.options(retry=Retry(backoff_base=10)).submit()
+    broker.advance(5)
+    assert len(broker.client.list(queue="small").tasks) == 4
+    broker.client.set_queue("small", max_length=10)
+    assert handle.result(timeout=50) == 10
+
+
+refused: list[list[str]] = []
+
+
+@app.task
+async def fills_a_queue() -> list[str]:
+    await tell("before")
+    try:
+        handles = await add.options(queue="small").asubmit_many([(1, 1), (2, 2)])
+    except BatchRefused as error:
+        refused.append([one.outcome for one in error.items])
+        raise
+    return [one.outcome for one in handles]
+
+
+def test_of_many_tasks_a_later_run_submits_those_that_were_refused(broker: MemoryBroker) -> None:
+    refused.clear()
+    broker.client.set_queue("small", max_length=1)
+    broker.client.pause("small")
+    handle = fills_a_queue.options(retry=Retry(backoff_base=10)).submit()
+    broker.advance(5)
+    assert refused == [["created", "queue_full"]]
+    broker.client.set_queue("small", max_length=10)
+    assert handle.result(timeout=50) == ["duplicate", "created"]
+    assert len(broker.client.list(queue="small").tasks) == 2
+
+
+# ---- elsewhere -----------------------------------------------------------------------------------------
+
+
+async def test_outside_of_a_worker_a_task_is_awaited_too(broker: MemoryBroker) -> None:
+    assert add.task(2, 2).result(timeout=5) == 4
+    await sleep(0)

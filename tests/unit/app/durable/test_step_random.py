@@ -1,0 +1,196 @@
+"""Random functions with steps and sleeps, whose workers die at random writes, and which are put aside at each sleep:
+all must end as if nothing had gone wrong.
+
+A program is made of a seed: steps that return chance or fail by chance, ways that depend on what they returned, ``try``
+round some, and branches that run side by side. In each run these take turns in another order. It must hold that
+
+- what was stored is not done again;
+- the last run passes all that earlier ones had stored: none of them went a way that was taken back;
+- each program ends;
+- all of that also when it then runs again from one of its steps on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import uuid
+from collections.abc import Coroutine
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+
+from tests.unit.app.steps_rig import TASK, Loop, Runs
+from tq import current, sleep
+from tq.app.durable import effects
+from tq.app.durable.step import step
+from tq.app.durable.step_keys import digest
+from tq.model.enums import COMPLETE
+from tq.model.step_record import Kind, done_before
+from tq.testing.trio_order import repeatable
+from tq.verdicts import Stopped
+
+PROGRAMS = 1_000 if os.environ.get("TQ_LONG") else 4
+RUNS_MAX = 300
+Node = tuple[Any, ...]
+"""("step", number), ("fresh",), ("sleep",), ("if", a, b), ("try", body, handler), ("all", branches), ("do", nodes)"""
+
+
+class Failed(Exception):
+    pass
+
+
+class Play:
+    """A program, and what its steps do."""
+
+    def __init__(self, seed: int, loop: Loop) -> None:
+        self.chance = Random(seed)
+        self.loop = loop
+        self.count = 0
+        self.program = ("do", [self._node(3) for _ in range(3)])
+        self.runs = Runs(self.run_plainly if loop == "thread" else self.run, loop=loop)
+        self.runs.dies = lambda: self.chance.choice(["", "", "", "", "", "before", "after"])
+
+    # ---- the program -------------------------------------------------------------------------------------
+
+    def _node(self, depth: int) -> Node:
+        kinds = ["step", "step", "step", "fresh", "sleep", "if", "try", "try"] + ["all"] * (self.loop != "thread")
+        kind = self.chance.choice(kinds) if depth else "step"
+        match kind:
+            case "step":
+                self.count += 1
+                return ("step", self.count)
+            case "fresh" | "sleep":
+                return (kind,)
+            case "all":
+                return ("all", [self._branch(depth) for _ in range(self.chance.randint(2, 3))])
+            case _:
+                return (kind, self._nodes(depth), self._nodes(depth))
+
+    def _nodes(self, depth: int) -> Node:
+        return ("do", [self._node(depth - 1) for _ in range(self.chance.randint(1, 2))])
+
+    def _branch(self, depth: int) -> Node:
+        """Begins with a step by which it is known."""
+        self.count += 1
+        return ("do", [("step", self.count), *self._nodes(depth)[1]])
+
+    # ---- a run of it -------------------------------------------------------------------------------------
+
+    async def run(self) -> int:
+        return await self.play(self.program)
+
+    def run_plainly(self) -> int:
+        return plainly(self.play(self.program))
+
+    async def play(self, node: Node, last: int = 0) -> int:
+        match node:
+            case ("step", number):
+                return await self.call(number)
+            case ("fresh",):
+                return await self.call()
+            case ("sleep",):
+                await self.sleep()
+                return last
+            case ("if", one, other):
+                return await self.play(one if last % 2 else other, last)
+            case ("try", body, handler):
+                try:
+                    return await self.play(body, last)
+                except* Failed:
+                    last = 1
+                return await self.play(handler, last)
+            case ("all", branches):
+                return sum(await self.side_by_side(branches))
+            case ("do", nodes):
+                for one in nodes:
+                    if self.chance.random() < 0.3:
+                        await self.turns()
+                    last = await self.play(one, last)
+                return last
+        raise AssertionError(node)
+
+    async def side_by_side(self, branches: list[Node]) -> list[int]:
+        if self.loop == "asyncio":
+            return await asyncio.gather(*map(self.play, branches))
+        results = []
+
+        async def one(branch: Node) -> None:
+            results.append(await self.play(branch))
+
+        async with trio.open_nursery() as nursery:
+            for branch in branches:
+                nursery.start_soon(one, branch)
+        return results
+
+    async def turns(self) -> None:
+        """Others may go first."""
+        for _ in range(self.chance.randrange(4)):
+            if self.loop != "thread":
+                await (trio.lowlevel.checkpoint() if self.loop == "trio" else asyncio.sleep(0))
+
+    async def sleep(self) -> None:
+        if self.loop == "thread":
+            sleep(5)
+        else:
+            await sleep(5)
+
+    def begin_again(self) -> None:
+        """As a new task, from any step on."""
+        rows, steps = self.runs.rows, self.runs.steps
+        keys = [one.key for one in steps if one.key]
+        taken = (done_before(steps, self.chance.choice(keys)) or []) if keys else []
+        self.runs.rows = [rows[number] for number in taken]
+
+    # ---- steps -------------------------------------------------------------------------------------------
+
+    async def call(self, *number: int) -> int:
+        if self.loop == "thread":
+            return step(self.act)(*number)
+        return await step(self.aact)(*number)
+
+    async def aact(self, number: int = 0) -> int:
+        await self.turns()
+        return self.act(number)
+
+    def act(self, number: int = 0) -> int:
+        if self.runs.is_dead:
+            raise Stopped
+        stored = [one.key for one in self.runs.steps if one.kind is Kind.RESULT]
+        assert current().step_id not in [str(uuid.UUID(bytes=digest(TASK, key))) for key in stored]
+        if self.chance.random() < 0.2:
+            raise Failed
+        return self.chance.randrange(1_000_000)
+
+
+def plainly(coroutine: Coroutine[Any, Any, int]) -> int:
+    """What waits for nothing needs no loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as over:
+        return int(over.value)
+    raise AssertionError("it waits")
+
+
+@pytest.mark.parametrize("loop", ["trio", "asyncio", "thread"])
+def test_functions_end_as_if_no_worker_had_died(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(effects, "nap", lambda _seconds: effects.turn())
+    left = []
+    for seed in range(PROGRAMS):
+        play = Play(seed, loop)
+        for is_again in (False, True):
+            if is_again:
+                play.begin_again()
+            with repeatable(seed):
+                for _ in range(RUNS_MAX):
+                    if play.runs.run()[0] == COMPLETE:
+                        break
+                else:
+                    raise AssertionError(f"{seed} does not end: {play.program}")
+            if play.runs.context.is_rerun:
+                left.append((seed, is_again))
+    # Branches that fail at the same time may cut each other off in another order, and then what came of it counts for
+    # nothing either way.
+    assert len(left) <= PROGRAMS / 100, f"these did not pass all that was stored: {left}"

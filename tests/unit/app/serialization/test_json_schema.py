@@ -1,0 +1,53 @@
+"""The JSON of a type, as forms are made of it."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import pytest
+
+from tq.app.serialization.json_schema import schema_of
+
+
+class Size(enum.Enum):
+    SMALL = "s"
+    LARGE = "l"
+
+
+@dataclass
+class Delivery:
+    signature: str
+    at: datetime.date | None = None
+    parts: list[Delivery] = field(default_factory=list)
+
+
+TEXT = {"type": "string"}
+
+
+@pytest.mark.parametrize(
+    ("hint", "schema"),
+    [
+        (bool, {"type": "boolean"}),
+        (str | None, {"anyOf": [TEXT, {"type": "null"}]}),
+        (Literal["yes", "later"], {"enum": ["yes", "later"]}),
+        (Size, {"enum": ["s", "l"]}),
+        (list[int], {"type": "array", "items": {"type": "integer"}}),
+        (dict[str, int], {"type": "object"}),
+        (Any, {}),
+        (tuple[int, str], {}),
+        (datetime.datetime, {"type": "string", "format": "date-time"}),
+    ],
+)
+def test_schema(hint: Any, schema: dict[str, Any]) -> None:
+    assert schema_of(hint) == schema
+
+
+def test_a_record_has_its_fields_and_may_hold_itself() -> None:
+    schema = schema_of(Delivery)
+    assert schema["required"] == ["signature"]
+    assert schema["properties"]["signature"] == TEXT
+    assert schema["properties"]["at"]["anyOf"][0] == {"type": "string", "format": "date"}
+    assert schema["properties"]["parts"]["items"]["properties"]["parts"]["items"]["properties"]["parts"] == {}

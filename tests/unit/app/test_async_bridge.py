@@ -1,0 +1,255 @@
+"""From coroutines, on trio and on asyncio: by the loop's own client, or by a thread where there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import AsyncIterator
+from typing import Any
+
+import anyio
+import anyio.lowlevel
+import anyio.to_thread
+import pytest
+
+from tests.unit.app.rig import Worker
+from tests.unit.client.fake_broker import FakeBroker
+from tq import App, TaskFailed, WaitTimeout
+from tq.client.async_client import AsyncClient
+from tq.client.io import sync_driver
+from tq.errors import InvalidState
+from tq.testing import inline
+
+
+def double(n: int) -> int:
+    return 2 * n
+
+
+async def fails(n: int) -> int:
+    raise ValueError(n)
+
+
+def run(backend: str, function: Any, *args: Any) -> Any:
+    return anyio.run(function, *args, backend=backend)
+
+
+@pytest.mark.parametrize("is_open", [True, False], ids=["async with app", "threads"])
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_the_whole_way(app: App, worker: Worker, backend: str, is_open: bool) -> None:
+    task = app.task(name="t")(double)
+    bad = app.task(name="f", give_up_on=Exception)(fails)
+
+    async def all_of_it() -> None:
+        handle = await task.asubmit(21)
+        many = await task.options(queue="q").asubmit_many([(1,), {"n": 2}])
+        broken = await bad.asubmit(1)
+        cancelled = await task.options(delay=60).asubmit(1)
+        with pytest.raises(WaitTimeout):
+            await handle.aresult(0)
+        await anyio.to_thread.run_sync(worker.run)
+        assert await handle.aresult(5) == 42
+        assert [await one.aresult(5) for one in many] == [2, 4]
+        assert (await handle.astatus()).state == "completed"
+        assert (await many[0].aexplain()).facts["queue"] == "q"
+        assert await cancelled.acancel(wait=5) == "cancelled"
+        assert await cancelled.aretry(delay=5) == "scheduled"
+        with pytest.raises(TaskFailed, match="ValueError: 1"):
+            await broken.aresult(5)
+
+    async def opened() -> None:
+        async with app:
+            assert isinstance(app.async_client, AsyncClient)
+            await all_of_it()
+        with pytest.raises(InvalidState):
+            _ = app.async_client
+
+    run(backend, opened if is_open else all_of_it)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_blocks_may_be_nested(app: App, backend: str) -> None:
+    async def nested() -> None:
+        async with app:
+            outer = app.async_client
+            async with app:
+                assert app.async_client is not outer
+            assert app.async_client is outer
+            await app.task(name="t")(double).asubmit(1)
+
+    run(backend, nested)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_two_tasks_of_a_loop_enter_and_leave_in_any_order(app: App, backend: str) -> None:
+    """Each leaves what it has entered, and requests go on as long as one is open."""
+    task = app.task(name="t")(double)
+
+    async def hold(entered: anyio.Event, until: anyio.Event, left: anyio.Event) -> None:
+        async with app:
+            entered.set()
+            await until.wait()
+            await task.asubmit(1)
+        left.set()
+
+    async def both() -> None:
+        events = [[anyio.Event() for _ in range(3)] for _ in range(2)]
+        with anyio.fail_after(20):
+            async with anyio.create_task_group() as group:
+                for mine in events:
+                    group.start_soon(hold, *mine)
+                    await mine[0].wait()
+                for _, until, left in events:  # the first one leaves first
+                    until.set()
+                    await left.wait()
+        with pytest.raises(InvalidState):
+            _ = app.async_client
+
+    run(backend, both)
+
+
+def test_on_asyncio_another_task_may_leave_it(app: App) -> None:
+    """A fixture of pytest-asyncio begins in one task and ends in another."""
+    task = app.task(name="t")(double)
+
+    async def fixture() -> AsyncIterator[None]:
+        async with app:
+            yield
+
+    async def next_of(steps: AsyncIterator[None]) -> bool:
+        return await anext(steps, "over") == "over"
+
+    async def uses_it() -> str:
+        assert isinstance(app.async_client, AsyncClient)
+        return (await task.asubmit(1)).outcome
+
+    steps = fixture()
+    with asyncio.Runner() as runner:
+        assert not runner.run(next_of(steps))
+        assert runner.run(uses_it()) == "created"
+        assert runner.run(next_of(steps))
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_wait_takes_no_thread_that_others_need(app: App, worker: Worker, backend: str) -> None:
+    task = app.task(name="t")(double)
+
+    async def wait() -> None:
+        anyio.to_thread.current_default_thread_limiter().total_tokens = 1
+        handle = await task.asubmit(1)
+        with anyio.fail_after(20):
+            async with anyio.create_task_group() as group:
+                group.start_soon(handle.aresult)
+                for _ in range(5):
+                    await anyio.lowlevel.checkpoint()
+                await anyio.to_thread.run_sync(worker.run)
+
+    run(backend, wait)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_wait_that_is_cancelled_leaves_no_thread_behind(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sync_driver, "LOOK_MS", 5)
+
+    async def wait() -> None:
+        with anyio.move_on_after(0.05) as scope:
+            await app.handle(bytes(16)).aresult()
+        assert scope.cancelled_caught
+        with anyio.fail_after(20):
+            while not silent.given_up:
+                await anyio.sleep(0.005)
+
+    with FakeBroker(lambda request: None) as silent, App(silent.address) as app:
+        run(backend, wait)
+
+
+def test_a_loop_in_another_thread_has_no_part_in_it(app: App) -> None:
+    async def outer() -> None:
+        async with app:
+            assert await anyio.to_thread.run_sync(is_open) is False
+
+    def is_open() -> bool:
+        try:
+            return isinstance(app.async_client, AsyncClient)
+        except InvalidState:
+            return False
+
+    run("trio", outer)
+
+
+# ---- blocking calls ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_who_waits_with_his_loop_is_told(app: App, worker: Worker, backend: str) -> None:
+    """It works, as in the first release, and nothing else does meanwhile."""
+    task = app.task(name="t")(double)
+
+    async def endpoint() -> None:
+        handle = task.submit(21)  # is over soon
+        assert handle.status().state == "pending"
+        with (
+            pytest.warns(RuntimeWarning, match=r"blocks the event loop.* `await handle.aresult\(\)`") as told,
+            pytest.raises(WaitTimeout),
+        ):
+            handle.result(0.01)
+        assert told[0].filename == __file__
+        with pytest.raises(RuntimeWarning, match="blocks the event loop"):  # an error, by our configuration
+            handle.result()
+        assert handle.cancel(wait=5) == "cancelled", "at once: no word"
+        done = task.submit(21)
+        await anyio.to_thread.run_sync(worker.run)
+        assert done.result() == 42, "has ended: no word"
+        assert await anyio.to_thread.run_sync(done.result) == 42
+
+    run(backend, endpoint)
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_a_handler_stops_no_other_on_its_loop(runtime: Any) -> None:
+    """Not for a moment, and in tests as it will be later."""
+    app = App()
+    other = app.task(name="other")(double)
+
+    @app.task(runtime=runtime, give_up_on=InvalidState)
+    async def parent(way: str) -> Any:
+        handle = other.submit(1)
+        match way:
+            case "result":
+                return handle.result(timeout=5)
+            case "events":
+                return next(other.submit(2).events(timeout=5)).kind
+            case _:
+                return await handle.aresult(timeout=5)
+
+    with inline(app):
+        assert parent.submit("aresult").result() == 2
+        with pytest.raises(TaskFailed, match=r"write `await handle.aresult\(\)`"):
+            parent.submit("result").result()
+        with pytest.raises(TaskFailed, match=r"`handle.aevents\(\)`"):
+            parent.submit("events").result()
+
+
+def test_a_coroutine_of_a_test_may_wait(app: App) -> None:
+    """It lets the time go on by it."""
+    task = app.task(name="t")(double)
+
+    async def cell() -> int:
+        return task.submit(21).result()
+
+    with inline(app):
+        assert run("trio", cell) == 42
+
+
+def test_a_notebook_waits(app: App, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "ipykernel", sys)
+    handle = app.task(name="t")(double).submit(21)
+
+    async def cell() -> int:
+        thread = threading.Thread(target=worker.run)
+        thread.start()
+        value: int = handle.result()
+        thread.join()
+        return value
+
+    assert run("asyncio", cell) == 42

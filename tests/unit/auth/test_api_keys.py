@@ -1,0 +1,70 @@
+"""Keys of clients, as text."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tq.auth import api_keys
+from tq.errors import InvalidRequest
+from tq.sim.random import SeededRandom
+from tq.system import RealRandom
+
+KEY = api_keys.new(SeededRandom(1))
+
+
+def test_a_key_has_the_form_that_scanners_look_for():
+    for seed in range(50):
+        key = api_keys.new(SeededRandom(seed))
+        assert re.fullmatch(r"tq_[0-9A-Za-z]{12}_[0-9A-Za-z]{49}", key.text)
+        assert key.text[3:15] == key.id
+        assert api_keys.parse(f" {key.text}\n") == key
+
+
+def test_no_two_are_alike():
+    keys = [api_keys.new(RealRandom()) for _ in range(100)]
+    assert len({key.id for key in keys}) == len({key.text[16:] for key in keys}) == 100
+
+
+def test_a_known_one_stays_good():
+    """What was handed out must be read by any later version."""
+    text = "tq_000000000000_" + "0" * 43 + "1Mpa8S"
+    assert api_keys.parse(text).hash.hex().startswith("f9a1509368e91bfc56d9c35337b513eb")
+
+
+@pytest.mark.parametrize("at", range(len(KEY.text)))
+def test_any_wrong_character_is_told(at):
+    wrong = "x" if KEY.text[at] != "x" else "y"
+    with pytest.raises(InvalidRequest) as told:
+        api_keys.parse(KEY.text[:at] + wrong + KEY.text[at + 1 :])
+    assert KEY.text[20:30] not in told.value.message
+
+
+@pytest.mark.parametrize("text", ["", "secret", KEY.text[:-1], KEY.text + "0", KEY.text + " " + KEY.text, "tq_ä"])
+def test_what_is_no_key_is_told_without_saying_it(text):
+    with pytest.raises(InvalidRequest, match="not a tq key") as told:
+        api_keys.parse(text)
+    assert told.value.detail == {"field": "api_key"}
+
+
+def test_a_key_hides_its_secret():
+    assert KEY.text not in repr(KEY)
+    assert KEY.id in repr(KEY)
+
+
+def test_a_key_is_known_by_its_hash():
+    other = api_keys.new(SeededRandom(2), KEY.id)
+    assert other.id == KEY.id
+    assert KEY.has(KEY.hash)
+    assert not other.has(KEY.hash)
+    assert KEY.text.encode() not in KEY.hash
+
+
+def test_a_file_has_one_key_or_two():
+    other = api_keys.new(SeededRandom(2))
+    assert api_keys.parse_file(KEY.text + "\n") == (KEY,)
+    assert api_keys.parse_file(f"\n{other.text}\r\n{KEY.text}\n") == (other, KEY)
+    for text in ("", f"{KEY.text}\n" * 3, f"{KEY.text}\n# old"):
+        with pytest.raises(InvalidRequest):
+            api_keys.parse_file(text)

@@ -1,0 +1,67 @@
+"""The file with the key that may do everything."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import attrs
+import pytest
+import structlog
+
+from tests.unit.broker.rig import CONFIG
+from tq import config
+from tq.auth import api_keys
+from tq.broker.authn.admin_key_file import AdminFile
+from tq.errors import ConfigError
+from tq.sim.random import SeededRandom
+
+KEY, OTHER = api_keys.new(SeededRandom(1)), api_keys.new(SeededRandom(2))
+
+
+def named(path: Path | str) -> config.Config:
+    return attrs.evolve(CONFIG, auth=config.AuthSection(admin_key_file=str(path)))
+
+
+def written(path: Path, text: str, mode: int = 0o600) -> Path:
+    path.write_text(text)
+    path.chmod(mode)
+    return path
+
+
+def test_without_a_file_there_is_no_such_key() -> None:
+    assert AdminFile(named("")).keys() == ()
+
+
+def test_it_is_read_again_and_may_hold_two_while_it_changes(tmp_path: Path) -> None:
+    path = written(tmp_path / "admin", KEY.text + "\n", 0o440)
+    file = AdminFile(named(path))
+    assert file.keys() == (KEY,)
+    path.chmod(0o600)
+    path.write_text(f"{OTHER.text}\n{KEY.text}\n")
+    assert file.keys() == (OTHER, KEY)
+    path.unlink()
+    assert file.keys() == ()
+
+
+def test_what_everybody_can_read_is_taken_where_that_cannot_be_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = written(tmp_path / "admin", KEY.text, 0o444)
+    monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
+    with structlog.testing.capture_logs() as logs:
+        assert AdminFile(named(path)).keys() == (KEY,)
+    assert [line["file"] for line in logs] == [str(path)]
+
+
+def test_what_cannot_be_used_is_told_at_the_start(tmp_path: Path) -> None:
+    for path, why in (
+        (tmp_path / "missing", "cannot be read"),
+        (written(tmp_path / "words", "password"), "not a tq key"),
+        (written(tmp_path / "open", KEY.text, 0o644), "chmod 600"),
+    ):
+        with pytest.raises(ConfigError, match=why) as told:
+            AdminFile(named(path))
+        assert "auth.admin_key_file" in told.value.message
+        assert KEY.text not in told.value.message

@@ -1,0 +1,300 @@
+"""Who is let in, as whom, and until when: one node. Three of them are in ``tests/simulation/cluster/test_keys.py``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+import pytest
+
+from tests.unit.broker.rig import CONFIG, Peer, World, complete, task, task_id
+from tq import config
+from tq.auth import api_keys
+from tq.auth.api_keys import ApiKey
+from tq.auth.logins import LOGIN_MS
+from tq.broker.core.principal import ANYBODY, FILE_ADMIN, LOCAL, NOBODY
+from tq.broker.leader.services import incremental
+from tq.errors import InvalidRequest, PermissionDenied, SessionLost, Unauthenticated, Unsupported
+from tq.protocol import messages as m
+from tq.sim.random import SeededRandom
+
+ADMIN = api_keys.new(SeededRandom(99))
+
+
+class Guarded(World):
+    """A node that asks for keys, or takes them."""
+
+    def __init__(self, required: str = "true") -> None:
+        super().__init__(settings=attrs.evolve(CONFIG, auth=config.AuthSection(required=required)))  # type: ignore[arg-type]
+
+    def admin_keys(self) -> tuple[ApiKey, ...]:
+        return (ADMIN,)
+
+    def come(self, key: ApiKey | None) -> Peer:
+        return self.come_with(None if key is None else key.text)
+
+    def come_with(self, text: str | None) -> Peer:
+        peer = Peer(self)
+        peer.call(m.Hello, 1, 1, "test", [], None if text is None else ["key", text])
+        return peer
+
+
+def make_key(peer: Peer, name: str, *permissions: str, seed: int = 1, **more: Any) -> ApiKey:
+    key = api_keys.new(SeededRandom(seed))
+    create(peer, key, name, *permissions, **more)
+    return key
+
+
+def create(peer: Peer, key: ApiKey, name: str, *permissions: str, **more: Any) -> dict[str, Any]:
+    asked = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": list(permissions), **more}
+    reply: m.KeysReply = peer.call(m.Keys, "create", asked)
+    return reply.keys[0]
+
+
+def test_without_keys_nobody_is_asked_for_one() -> None:
+    world = World()
+    assert world.connect().connection.principal is ANYBODY
+
+
+def test_where_keys_are_asked_for_nobody_comes_without() -> None:
+    world = Guarded()
+    with pytest.raises(Unauthenticated, match="api_key="):
+        world.come(None)
+
+
+def test_elsewhere_is_not_here() -> None:
+    """Who is let in without a key at another node may do here what it did there."""
+    world = Guarded("elsewhere")
+    with pytest.raises(Unauthenticated):
+        world.come(None)
+    peer = Peer(world)
+    for who, principal in {"local": LOCAL, "none": NOBODY}.items():
+        world.broker.authentication.enter_relayed(peer.connection, who)
+        assert peer.connection.principal is principal
+
+
+@pytest.mark.parametrize("auth", [["key"], ["password", "x"], ["key", 5], []])
+def test_other_ways_to_say_who_one_is_are_refused(auth: list[Any]) -> None:
+    with pytest.raises(Unsupported):
+        Peer(World()).call(m.Hello, 1, 1, "test", [], auth)
+
+
+def test_a_key_that_is_none_is_refused_also_where_none_is_asked_for() -> None:
+    world = World()
+    for text, why in (
+        ("secret", "not a tq key"),
+        (ADMIN.text[:-1] + "x", "wrong or missing character"),
+        (ADMIN.text, "never created"),
+    ):
+        with pytest.raises(Unauthenticated, match=why):
+            Peer(world).call(m.Hello, 1, 1, "test", [], ["key", text])
+
+
+def test_the_key_of_the_file_is_the_way_to_the_first_one() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    assert admin.connection.principal is FILE_ADMIN
+    key = make_key(admin, "ci", "submit")
+    client = world.come(key)
+    assert client.connection.principal.name == "ci"
+    assert client.submit(task(1)).items == [0]
+    assert client.get(task_id(1))["state"] == "pending"
+    with pytest.raises(
+        PermissionDenied, match=r"listing tasks needs the permission read, but key \w+ \(ci\) only has submit"
+    ):
+        client.call(m.ListTasks, {})
+    with pytest.raises(PermissionDenied):
+        client.call(m.Keys, "list")
+    with pytest.raises(PermissionDenied):
+        client.call(m.SetQueue, b"o" * 16, "default", {"paused": True}, "ci")
+
+
+def test_a_key_that_ends_takes_its_connections_along() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    key = make_key(admin, "ci", "submit")
+    first, second = world.come(key), world.come(key)
+    admin.call(m.Keys, "revoke", {"key": "ci"})
+    world.settle()
+    for peer in (first, second):
+        assert isinstance(peer.fatal, Unauthenticated)
+        assert peer.is_closed
+    with pytest.raises(Unauthenticated, match="was revoked"):
+        world.come(key)
+    with pytest.raises(Unauthenticated, match="not valid here"):  # who does not have the secret learns nothing
+        world.come(api_keys.new(SeededRandom(7), key.id))
+    assert not admin.is_closed
+
+
+def test_an_old_secret_is_good_for_as_long_as_was_said() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    old = make_key(admin, "ci", "submit")
+    new = api_keys.new(SeededRandom(2), old.id)
+    client = world.come(old)
+    admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash], "keep_ms": 5_000})
+    world.come(new)
+    world.come(old)
+    assert not client.is_closed
+    world.advance_ms(5_100)
+    assert isinstance(client.fatal, Unauthenticated)
+    assert not world.come(new).is_closed
+    with pytest.raises(Unauthenticated):
+        world.come(old)
+
+
+def test_who_came_by_a_key_that_is_taken_from_the_file_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = [ADMIN, api_keys.new(SeededRandom(98))]
+    monkeypatch.setattr(Guarded, "admin_keys", lambda _self: tuple(keys))
+    world = Guarded()
+    first, second = [world.come(key) for key in keys]
+    world.clock.advance_ms(61_000)
+    world.look()
+    assert not first.is_closed
+    del keys[0]
+    world.clock.advance_ms(61_000)
+    world.look()
+    assert isinstance(first.fatal, Unauthenticated)
+    assert not second.is_closed
+
+
+def test_a_login_stands_for_its_key_for_half_a_day() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    client = world.come(make_key(admin, "ci", "submit"))
+    login = client.call(m.LogIn).login
+    visitor = world.come_with(login)
+    assert visitor.connection.principal.name == "ci"
+    assert visitor.call(m.LogIn).login is None, "it cannot be made longer"
+    with pytest.raises(Unauthenticated, match="sign in again"):
+        world.come_with(login[:-1] + ("0" if login[-1] != "0" else "1"))
+    with pytest.raises(Unauthenticated, match="sign in again"):
+        world.come_with(login.replace("_17", "_18"))
+    world.clock.advance_ms(LOGIN_MS)
+    world.look()
+    assert isinstance(visitor.fatal, Unauthenticated)
+    assert not client.is_closed
+    with pytest.raises(Unauthenticated, match="sign in again"):
+        world.come_with(login)
+
+
+def test_a_login_ends_with_its_key() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    old = make_key(admin, "ci", "submit")
+    of_file, of_key = admin.call(m.LogIn).login, world.come(old).call(m.LogIn).login
+    assert world.come_with(of_file).connection.principal is FILE_ADMIN
+    visitor = world.come_with(of_key)
+    new = api_keys.new(SeededRandom(2), old.id)
+    admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash]})
+    world.settle()
+    assert isinstance(visitor.fatal, Unauthenticated)
+    with pytest.raises(Unauthenticated):
+        world.come_with(of_key)
+    again = world.come(new).call(m.LogIn).login
+    admin.call(m.Keys, "revoke", {"key": "ci"})
+    with pytest.raises(Unauthenticated):
+        world.come_with(again)
+
+
+def test_who_has_shown_no_key_has_nothing_to_log_in_with() -> None:
+    assert World().connect().call(m.LogIn).login is None
+
+
+def test_a_key_expires_by_itself() -> None:
+    world = Guarded()
+    key = make_key(world.come(ADMIN), "ci", "submit", expires_in_ms=2_000)
+    client = world.come(key)
+    world.advance_ms(2_100)
+    assert isinstance(client.fatal, Unauthenticated)
+    with pytest.raises(Unauthenticated, match="has expired"):
+        world.come(key)
+
+
+def test_a_worker_has_its_own_session_and_loses_it_with_its_key() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    worker = world.come(make_key(admin, "w", "work"))
+    other = world.come(make_key(admin, "x", "work", seed=2))
+    session = worker.register()
+    admin.submit(task(1))
+    (grant,) = worker.claim(session, 1)
+    with pytest.raises(SessionLost):
+        other.claim(session, 2)
+    with pytest.raises(SessionLost):
+        other.report(session, complete(grant))
+    with pytest.raises(PermissionDenied):
+        other.report(other.register(2), complete(grant))
+    with pytest.raises(SessionLost):
+        other.call(m.GiveUp, 99, [session, 1])
+    with pytest.raises(PermissionDenied):
+        world.come(make_key(admin, "app", "submit", seed=3)).call(m.GiveUp, 99, [session, 1])
+    assert admin.get(task_id(1))["state"] == "running"
+    admin.call(m.Keys, "revoke", {"key": "w"})
+    world.advance_ms(100)
+    shown = admin.get(task_id(1))
+    assert (shown["state"], shown["attempt"], shown["crashes"]) == ("pending", 0, 0)
+    assert [life.name for life in world.broker.leadership.leases.sessions.values()] == ["worker-2"]
+
+
+def test_sessions_of_a_key_that_ended_are_closed_by_the_next_leader() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    worker = world.come(make_key(admin, "w", "work"))
+    worker.register()
+    admin.call(m.Keys, "revoke", {"key": "w"})
+    assert world.broker.leadership.leases.sessions
+    world.broker.replica.checkpoint()
+    world.restart()
+    world.advance_ms(100)
+    assert not world.broker.leadership.leases.sessions
+
+
+def test_what_is_asked_behind_a_revocation_is_not_done() -> None:
+    """In the same turn: the log has the end of the key before it."""
+    world = Guarded()
+    admin = world.come(ADMIN)
+    client = world.come(make_key(admin, "ci", "submit"))
+    admin.ask(m.Keys, "revoke", {"key": "ci"})
+    world.broker.flush()
+    admin.serve()
+    client.ask(m.SubmitTask, [task(1)])
+    world.settle()
+    assert admin.call(m.ListTasks, {}).tasks == []
+
+
+def test_changes_are_written_down_with_who_wanted_them() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    operator = world.come(make_key(admin, "ana", "operate"))
+    settings = operator.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "somebody else").settings
+    assert settings["paused"]["by"] == "ana"
+    rows = admin.call(m.Audit).rows
+    assert [(row["what"], row["by"], row["outcome"]) for row in rows] == [
+        ("queue.set", "ana", ""), ("key.create", "file-admin", "")
+    ]  # fmt: skip
+    assert admin.call(m.Audit, None, {"what": "key."}).rows == rows[1:]
+    assert admin.call(m.Audit, None, {"by": "ben"}).rows == []
+    with pytest.raises(InvalidRequest):
+        admin.call(m.Audit, None, {"who": "ben"})
+
+
+def test_without_keys_the_log_of_an_upgraded_cluster_has_nothing_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So that it can go back to the version before."""
+    monkeypatch.setattr(incremental, "newest_format", lambda *_: None)
+    world = World()
+    peer = world.connect()
+    peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
+    peer.call(m.PurgeTasks, b"p" * 16, [task_id(1)])
+    peer.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
+    assert world.broker.replica.applier.machine.format == 2
+    make_key(peer, "ci", "submit")
+    peer.call(m.SetQueue, b"q" * 16, "mail", {"paused": False}, "ana")
+    assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set", "key.create"]
+
+
+def test_a_new_cluster_writes_changes_down_before_it_has_keys() -> None:
+    world = World()
+    peer = world.connect()
+    peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
+    assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set"]

@@ -1,0 +1,92 @@
+"""What is said of keys before it hurts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import structlog
+
+from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.rig import World
+from tq import config, limits
+from tq.auth import api_keys
+from tq.errors import PermissionDenied, Unauthenticated
+from tq.protocol import messages as m
+from tq.sim.random import SeededRandom
+
+
+def own_status(peer: Any) -> dict[str, Any]:
+    node: dict[str, Any] = peer.call(m.ClusterStatus).status["nodes"][0]
+    return node
+
+
+def test_a_key_in_use_that_ends_soon_is_named() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    key = make_key(admin, "ci", "submit", expires_in_ms=limits.KEY_ENDS_SOON_MS + 30_000)
+    make_key(admin, "idle", "submit", seed=2, expires_in_ms=60_000)
+    client = world.come(key)
+    assert own_status(admin)["warnings"] == []
+    with structlog.testing.capture_logs() as logs:
+        world.clock.advance_ms(61_000)
+        world.look()
+        (warning,) = own_status(admin)["warnings"]
+        assert "ci" in warning
+        assert "idle" not in warning
+        client.close()
+        world.clock.advance_ms(61_000)
+        world.look()
+    assert [line["why"] for line in logs if line["event"] == "keys need a look"] == [warning]
+    assert world.broker.status.numbers()["keys"] == {"required": 1, "without": 0, "ending": 1}
+
+
+def test_who_comes_without_a_key_is_counted() -> None:
+    world = Guarded("false")
+    first, _second = world.connect(), world.connect()
+    world.come(make_key(first, "ci", "submit"))
+    assert own_status(first)["clients_without_key"] == 2
+    first.close()
+    world.settle()
+    assert world.broker.authentication.without_key == 1
+
+
+def test_when_a_key_was_used_last() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    client = world.come(make_key(admin, "ci", "submit"))
+    make_key(admin, "idle", "submit", seed=2)
+    world.advance_ms(1_000)
+    client.close()
+    world.settle()
+    left_ms = world.clock.wall_ms()
+    world.advance_ms(5_000)
+    assert {key["name"]: key["used_ms"] for key in admin.call(m.Keys, "list").keys} == {"ci": left_ms, "idle": None}
+
+
+def test_refusals_are_logged_here_and_do_not_fill_the_disk() -> None:
+    world = Guarded()
+    with structlog.testing.capture_logs() as logs:
+        for second in range(3):
+            for seed in range(100):
+                with pytest.raises(Unauthenticated):
+                    world.come(api_keys.new(SeededRandom(1_000 * (second + 1) + seed)))
+            world.advance_ms(1_000)
+    refusals = [line for line in logs if line["event"] == "refused a client"]
+    assert [line["refused"] for line in refusals] == [1, 100, 100]
+
+
+def test_what_a_key_may_not_do_is_logged_where_it_was_asked() -> None:
+    world = Guarded()
+    client = world.come(make_key(world.come(ADMIN), "ci", "submit"))
+    with structlog.testing.capture_logs() as logs, pytest.raises(PermissionDenied):
+        client.call(m.ListTasks, {})
+    assert "listing tasks" in next(line["why"] for line in logs if line["event"] == "refused a client")
+
+
+def test_a_cluster_that_is_open_to_strangers_says_so() -> None:
+    peers = (config.PeerEntry("n1", "127.0.0.1:1", "broker1:2"),)
+    settings = config.Config(cluster=config.ClusterSection(peers=peers), auth=config.AuthSection(required="false"))
+    assert not settings.asks_for_keys
+    assert "auth.required" in own_status(World(settings=settings).connect())["warnings"][0]
+    assert config.Config(cluster=config.ClusterSection(peers=peers)).asks_for_keys

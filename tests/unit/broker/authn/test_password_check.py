@@ -1,0 +1,94 @@
+"""Chosen secrets are checked beside the loop, and who guesses waits."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.authn.test_authentication import ADMIN, Guarded
+from tests.unit.broker.rig import Peer
+from tq.auth import passwords
+from tq.broker.authn.password_check import LATE_MS, WAITING_MAX, PasswordCheck
+from tq.broker.core.background import InlineWork
+from tq.errors import BrokerUnavailable, TqError, Unauthenticated
+from tq.protocol import messages as m
+from tq.sim.clock import VirtualClock
+from tq.sim.random import SeededRandom
+
+
+class Slow:
+    """A secret is right if it is its hash; each look takes 500 ms."""
+
+    def __init__(self) -> None:
+        self.clock = VirtualClock()
+        self.judged: list[str] = []
+        self.heard: list[bool | TqError] = []
+        self.password_check = PasswordCheck(InlineWork(), self.clock, SeededRandom(1), self.judge)
+
+    def judge(self, secret: str, hash_: bytes) -> bool:
+        self.clock.advance_ms(500)
+        self.judged.append(secret)
+        return secret.encode() == hash_
+
+    def check(self, secret: str) -> None:
+        self.password_check.check(secret, b"right", self.heard.append)
+
+    def look(self, times: int = 2) -> None:
+        for _ in range(times):
+            self.password_check.look()
+
+
+def test_what_was_right_is_not_computed_again() -> None:
+    slow = Slow()
+    slow.check("right")
+    assert slow.heard == []
+    slow.look()
+    for _ in range(1_000):
+        slow.check("right")
+    assert slow.heard == [True] * 1_001
+    assert slow.judged == ["right"]
+
+
+def test_after_a_wrong_one_the_next_waits() -> None:
+    slow = Slow()
+    slow.check("wrong")
+    slow.look()
+    assert slow.heard == [False]
+    slow.check("guess")
+    slow.look()
+    assert slow.judged == ["wrong"]
+    slow.clock.advance_ms(LATE_MS)
+    slow.look()
+    assert isinstance(slow.heard[1], BrokerUnavailable)
+    for _ in range(WAITING_MAX + 1):
+        slow.check("guess")
+    assert isinstance(slow.heard[2], BrokerUnavailable)
+    assert not slow.judged[1:]
+
+
+def test_somebody_comes_with_a_name_and_a_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "ROUNDS", 4)
+    world = Guarded()
+    admin = world.come(ADMIN)
+    secret = ["bcrypt", passwords.hashed("correct horse")]
+    asked = {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]}
+    admin.call(m.Keys, "create", asked)
+
+    def come(text: str) -> Peer:
+        peer = Peer(world)
+        rid = peer.ask(m.Hello, 1, 1, "test", [], ["key", text])
+        world.settle()
+        for _ in range(4):
+            world.advance_ms(100)
+        peer.answer(rid)
+        return peer
+
+    ana = come("ana:correct horse")
+    assert ana.connection.principal.name == "ana"
+    assert ana.call(m.ListTasks, {}).tasks == []
+    for wrong in ("ana:correct house", "ben:correct horse"):
+        with pytest.raises(Unauthenticated, match="wrong name or secret"):
+            come(wrong)
+    admin.call(m.Keys, "revoke", {"key": "ana"})
+    assert isinstance(ana.fatal, Unauthenticated)
+    with pytest.raises(Unauthenticated):
+        come("ana:correct horse")

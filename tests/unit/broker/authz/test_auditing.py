@@ -1,0 +1,54 @@
+"""The audit log shows a rejected change as one row with its outcome."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.handlers.test_bulk_jobs import ADMIN, Guarded
+from tests.unit.broker.rig import Peer, task, task_id
+from tq import limits
+from tq.errors import TqError
+from tq.protocol import messages as m
+
+
+@pytest.fixture
+def admin() -> Peer:
+    """An administrator's connection. Task 1 is cancelled, and task 2 is pending."""
+    admin = Guarded().come(ADMIN)
+    admin.submit(task(1), task(2))
+    admin.call(m.CancelTask, [task_id(1)], 0)
+    return admin
+
+
+def changes(admin: Peer) -> list[tuple[str, Any, str]]:
+    found, before = [], None
+    while True:
+        page = admin.call(m.Audit, before=before)
+        found += [(row["what"], row["facts"], row["outcome"]) for row in page.rows]
+        before = page.before
+        if before is None:
+            return found
+
+
+@pytest.mark.parametrize("page_rows", [1, limits.AUDIT_PAGE_MAX])
+@pytest.mark.parametrize(("request_type", "what"), [(m.RetryTasks, "tasks.retry"), (m.PurgeTasks, "tasks.purge")])
+def test_a_rejection_replaces_only_its_own_row(
+    admin: Peer, request_type: type[m.Message], what: str, page_rows: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "AUDIT_PAGE_MAX", page_rows)
+    admin.call(request_type, b"a" * 16, [task_id(1)])
+    admin.call(request_type, b"b" * 16, [task_id(2)])
+    assert changes(admin) == [(what, {"tasks": 1, "rejected": 1}, "INVALID_STATE"), (what, {"tasks": 1}, "")]
+
+
+def test_a_partly_rejected_retry_is_counted_but_has_not_failed(admin: Peer) -> None:
+    admin.call(m.RetryTasks, b"a" * 16, [task_id(1), task_id(2)])
+    assert changes(admin) == [("tasks.retry", {"tasks": 2, "rejected": 1}, "")]
+
+
+def test_a_rejected_cluster_change_has_its_error_code(admin: Peer) -> None:
+    with pytest.raises(TqError) as rejected:
+        admin.call(m.ChangeCluster, "transfer", {"to": "n9"})
+    assert changes(admin) == [("cluster.transfer", {"to": "n9"}, rejected.value.code)]

@@ -1,0 +1,52 @@
+"""Each request needs the permission that the page says, and nobody gets it answered with any other."""
+
+from __future__ import annotations
+
+import re
+from functools import reduce
+from operator import or_
+from pathlib import Path
+
+import pytest
+
+from tests.unit.broker.authn.test_authentication import Guarded
+from tests.unit.broker.handlers.test_dispatch import REQUESTS
+from tests.unit.broker.rig import with_task
+from tq.auth.permissions import ALL, NAMES, NONE, Permission
+from tq.broker.core.principal import Principal
+from tq.errors import PermissionDenied, from_wire
+from tq.protocol import messages as m
+from tq.protocol.codec import MESSAGES, name_of
+
+PAGE = (Path(__file__).parents[4] / "docs" / "protocol.md").read_text()
+
+
+def of_the_page() -> dict[str, Permission]:
+    table = PAGE.split("| Required permission | Requests |\n|---|---|\n")[1].split("\n\n")[0]
+    rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
+    return {
+        name: reduce(or_, [NAMES[one] for one in re.findall(r"`(\w+)`", needed)], NONE)
+        for needed, names in rows
+        for name in names.split(", ")
+    }
+
+
+def test_the_page_names_each_request() -> None:
+    assert set(of_the_page()) == {name_of(MESSAGES[kind.TYPE]) for kind in REQUESTS}
+
+
+@pytest.mark.parametrize("permission", [*Permission, NONE])
+def test_who_has_a_permission_is_answered_just_what_it_is_for(permission: Permission) -> None:
+    world = Guarded("false")
+    peer = with_task(world)
+    peer.connection.principal = Principal("ci", None, ALL if permission is Permission.ADMIN else permission)
+    for kind, fields in REQUESTS.items():
+        if kind is m.Hello:
+            continue
+        rid = peer.ask(kind, *fields)
+        world.settle()
+        reply = peer.answers[rid]
+        is_denied = isinstance(reply, m.ErrorReply) and isinstance(from_wire(reply.error), PermissionDenied)
+        needed = of_the_page()[name_of(kind)]
+        is_let = not needed or permission is Permission.ADMIN or bool(permission & needed)
+        assert is_denied != is_let, name_of(kind)

@@ -1,0 +1,226 @@
+"""For a key that is bound to queues, the others do not exist.
+
+Two clusters that differ only in what is in other queues answer it the same, whatever it asks; and whatever it asks
+changes nothing there. ``ROWS`` has each request of the protocol, so a new one fails until it has said what it shows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.rig import Peer, blank, fail, task, task_id
+from tq.errors import from_wire
+from tq.model.task_spec import ON_DONE, ON_SUCCESS, Retry
+from tq.protocol import messages as m
+from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
+
+MINE, DEAD, AFTER, RUNNING, NOWHERE = map(task_id, (1, 2, 3, 4, 99))
+THEIRS, THEIR_DEAD, THEIR_GROUP, MY_GROUP = task_id(51), task_id(61), b"0 their group 00", b"my group 0000000"
+SESSION, THEIR_SESSION = b"session000000001", b"session000000002"
+THEIR_JOB, MY_JOB = b"0 their job 0000", b"my job 000000000"
+PLAN = {"expression": "@daily", "task": blank(queue="mail")}
+SKIPPED = task_id(6)
+LINKED_GROUP = b"linked group 000"
+THEIR_WORDS = ("salaries", "'fire'", "eva")
+CRONS = ("nightly", "wages", "bonus")
+AN_ID = b"o" * 16
+OF_THE_LOG = {"index", "raft", "last", "last_term", "commit", "applied", "checkpointed", "disk_free_bytes"}
+"""It has an entry for each change, whosever that is."""
+ONCE = Retry(1)
+THEIR_PLAN = {**PLAN, "task": blank("fire", queue="salaries")}
+
+Fields = tuple[Any, ...]
+ROWS: dict[type[m.Message], Sequence[Fields]] = {
+    m.Hello: [],  # it is before any key
+    m.Ping: [()],
+    m.SubmitTask: [
+        ([task(7, queue="salaries")],),
+        ([task(8, queue="mail", depends_on=((THEIRS, ON_DONE),))],),
+    ],
+    m.GetTask: [(THEIRS,), (THEIR_GROUP,), (MINE,), (AFTER,)],
+    m.GetStates: [([THEIRS, THEIR_GROUP, MINE, NOWHERE],)],
+    m.ListTasks: [
+        *[({**filter_, **more}, limit, None, 0, False, oldest)
+          for filter_ in ({}, {"queue": "salaries"}, {"queue": "nowhere"}, {"queue": "mail"})
+          for more in ({}, {"state": "dead"}, {"state": "pending"}, {"tag": "dismissal"}, {"type": "fire"}, {"error": "E"}, {"worker": "worker-2"})
+          for limit in (1, 2, 100) for oldest in (False, True)],
+    ],
+    m.WaitTask: [(THEIRS, 0), (THEIR_GROUP, 0)],
+    m.CancelTask: [([THEIRS, THEIR_GROUP, NOWHERE], 0)],
+    m.RetryTasks: [(AN_ID, [THEIR_DEAD, THEIR_GROUP, SKIPPED]), (AN_ID, None, {"queue": "salaries"}), (AN_ID, None, {})],
+    m.PurgeTasks: [(b"p" * 16, [THEIR_DEAD, THEIR_GROUP]), (b"p" * 16, None, {"queue": "salaries"}), (b"p" * 16, None, {})],
+    m.BeginJob: [(b"j" * 16, "cancel", {"queue": "salaries"}), (b"j" * 16, "cancel", {})],
+    m.Jobs: [(), (THEIR_JOB,), (NOWHERE,)],
+    m.StopJob: [(THEIR_JOB,)],
+    m.DryRun: [("cancel", {}), ("cancel", {"queue": "salaries"}), ("cancel", {"queue": "mail"}), ("retry", {"queue": "mail"})],
+    m.ExplainTask: [(SKIPPED,), (THEIRS,), (THEIR_GROUP,), (MINE,), (AFTER,)],
+    m.GroupMembers: [(THEIR_GROUP,), (MY_GROUP,)],
+    m.RegisterWorker: [(THEIR_SESSION, "w", ["work"], ["mail", "salaries"])],
+    m.ClaimTask: [(SESSION, 5, ["salaries"], 1, 0), (THEIR_SESSION, 5, [], 1, 0)],
+    m.TaskResult: [(SESSION, [[THEIRS, 1, 2, None]])],
+    m.Heartbeat: [(THEIR_SESSION, [])],
+    m.Progress: [(SESSION, [[THEIRS, 1, 0.5, None, None]])],
+    m.Checkpoint: [(SESSION, [[THEIRS, 1, 1, b"data"]])],
+    m.Remember: [(SESSION, [[THEIRS, 1, 0, b"row", None, False]])],
+    m.GetSteps: [(THEIRS,), (THEIR_DEAD,)],
+    m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (THEIRS, THEIR_DEAD, task(9, queue="salaries", promise=True))],
+    m.RunAgain: [(AN_ID, THEIRS, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
+    m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
+    m.GetInputs: [(SESSION, THEIRS, 1, b"")],
+    m.DeregisterWorker: [(THEIR_SESSION,)],
+    m.Queues: [()],
+    m.SetQueue: [(b"q" * 16, "salaries", {"max_length": 5}, "ana")],
+    m.Workers: [()],
+    m.DrainWorker: [("worker-2",), (THEIR_SESSION.hex(),)],
+    m.Stats: [()],
+    m.History: [(), (True,), (False, "mail"), (False, "salaries")],
+    m.WhoAmI: [()],
+    m.LogIn: [],  # it has a signature of its own each time
+    m.Failures: [()],
+    m.ClusterStatus: [()],
+    m.ChangeCluster: [("transfer", {"from": "n2", "to": None})],
+    m.Subscribe: [(None, [0, 0]), (THEIRS, [0, 0]), (None, [0, 0], ["salaries", None, []])],
+    m.Unsubscribe: [(1,)],
+    m.GiveUp: [(1,)],
+    m.Backup: [()],
+    m.Keys: [("list",)],
+    m.Audit: [()],
+    m.Crons: [(), ("nightly",), ("tasks.clean",)],
+    m.SetCron: [(b"c" * 16, "nightly", change, more) for change, more in (("pause", {}), ("resume", {}), ("run", {}), ("remove", {}))],
+    m.Tell: [([["salaries", "", b"hello"]],), ([["mail", "", b"hello"]],)],
+    m.Hear: [(b"e" * 16, [["salaries", None]], 0, 0)],
+    m.ChangeNotes: [([[0, "salaries", b"value", 1_000]],)],
+    m.ReadNotes: [(["salaries"],)],
+}  # fmt: skip
+TAKEN: dict[type[m.Message], Sequence[Fields]] = {
+    m.SubmitTask: [
+        ([task(51, queue="mail")],),
+        ([task(9, queue="mail", unique=("only one", 1))],),
+        ([task(9, queue="mail", idempotency_key="once")],),
+        ([task(9, queue="mail")], True, [[THEIR_GROUP, None, 60_000, [task_id(9)], []]]),
+    ],
+    m.RetryTasks: [(THEIR_JOB, None, {"queue": "mail"})],
+    m.BeginJob: [(THEIR_JOB, "cancel", {"queue": "mail"})],
+    m.SetQueue: [(b"t" * 16, "mail", {"max_length": 7}, "ana")],
+    m.SetCron: [(b"d" * 16, "nightly", "set", {"plan": PLAN})],
+    m.DeclareCrons: [(SESSION, [["nightly", PLAN], ["tasks.clean", PLAN], ["hourly", PLAN]])],
+}
+"""Names are of the whole cluster: who takes one learns that it is taken, and no more."""
+
+
+def test_each_request_has_its_row() -> None:
+    assert set(ROWS) == {kind for type_, kind in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX}
+
+
+class Cluster:
+    """Ana sees ``mail`` alone. count: of what there is of each kind in the queue ``salaries``. is_linked: tasks of both
+    queues depend on each other."""
+
+    def __init__(self, count: int, *, is_linked: bool = False) -> None:
+        self.world = Guarded()
+        admin = self.admin = self.world.come(ADMIN)
+        key = make_key(admin, "ana", "submit", "read", "work", "operate", queues=["mail"])
+        mine = [task(number, queue="mail", retry=ONCE) for number in (1, 4, 5)]
+        admin.submit(*mine, task(2, queue="mail", tags=("dismissal",), retry=ONCE))
+        self.ana: Peer = self.world.come(key)
+        self.ana.register(1, queues=("mail",))
+        self.theirs = admin.register(2, ("work", "fire"), ("mail", "salaries"))
+        self.ana.call(m.SubmitTask, [task(21, queue="mail")], True, [[MY_GROUP, "g", None, [task_id(21)], []]])
+        self.ana.call(m.BeginJob, MY_JOB, "cancel", {"queue": "mail", "tag": "none"})
+        self.ana.call(m.SetCron, b"m" * 16, "hourly", "set", {"plan": PLAN})
+        for number in range(count):
+            self._hide(number)
+            self.world.come(make_key(admin, f"payroll-{number}", "read", seed=50 + number, expires_in_ms=86_400_000))
+        if count:
+            grants = admin.answer(admin.ask_claim(self.theirs, 1, 2 * count, 0, ("salaries",))).grants
+            admin.report(self.theirs, *[fail(grant) for grant in grants[1:]])
+            admin.call(m.SetQueue, b"t" * 16, "salaries", {"max_length": 1_000, "paused": True}, "eva")
+        if is_linked:
+            self._link(count)
+        for _ in range(12):  # jobs end, and what happened is in the history
+            self.world.advance_ms(1_000)
+            self.ana.beat(SESSION)
+            admin.beat(self.theirs, *[[row["id"], row["fence"]] for row in self._running()])
+
+    def _running(self) -> list[dict[str, Any]]:
+        found: m.ListReply = self.admin.call(m.ListTasks, {"state": "running"})
+        return found.tasks
+
+    def _hide(self, number: int) -> None:
+        """One of each kind."""
+        admin, id = self.admin, task_id(90 + number)
+        more = {"queue": "salaries", "tags": ("dismissal",), "retry": ONCE}
+        admin.submit(*[task(51 + 10 * kind + number, "fire", **more) for kind in range(4)])
+        if not number:
+            admin.submit(task(97, "fire", queue="salaries", unique=("only one", 1), idempotency_key="once"))
+        group = [b"%d their group 00" % number, "theirs", None, [id], []]
+        admin.call(m.SubmitTask, [task(90 + number, "fire", queue="salaries")], True, [group])
+        admin.call(m.SetCron, b"c%015d" % number, CRONS[number], "set", {"plan": THEIR_PLAN})
+        admin.call(m.DeclareCrons, self.theirs, [["tasks.clean", THEIR_PLAN]])
+        admin.call(m.BeginJob, b"%d their job 0000" % number, "cancel", {"queue": "salaries", "tag": "none"})
+        admin.call(m.ChangeNotes, [[0, "salaries" + "!" * number, b"value", 10_000_000]])
+
+    def _link(self, count: int) -> None:
+        parents = tuple([(task_id(51 + 10 * number), ON_DONE) for number in range(count)])
+        group = [LINKED_GROUP, "both", None, [AFTER, task_id(31)], []]
+        tasks = [task(3, queue="mail", depends_on=parents), task(31, "fire", queue="salaries")]
+        self.admin.call(m.SubmitTask, tasks, True, [group])
+        dead = task_id(61 if count == 1 else 71)
+        self.admin.submit(task(6, queue="mail", depends_on=((dead, ON_SUCCESS),)))
+        assert self.admin.state(SKIPPED) == "skipped"
+
+    def answers(self, kind: type[m.Message], fields: Fields) -> Any:
+        """And what it was told besides, without what the log alone decides."""
+        before = len(self.ana.pushes)
+        rid = self.ana.ask(kind, *fields)
+        self.world.settle()
+        reply = self.ana.answers[rid]
+        events = [row[2:] for push in self.ana.pushes[before:] if isinstance(push, m.Event) for row in push.events]
+        if isinstance(reply, m.ErrorReply):
+            return from_wire(reply.error), events
+        found = attrs.asdict(reply, recurse=False)
+        for told in (found, found.get("stats", {}), *found.get("status", {}).get("nodes", ())):
+            for name in OF_THE_LOG & told.keys():
+                del told[name]
+        return found, events
+
+    def hidden(self) -> Any:
+        """All that somebody else sees of the other queue."""
+        admin = self.admin
+        tasks = [row["id"] for row in admin.call(m.ListTasks, {"queue": "salaries"}).tasks]
+        ages = {"oldest_ready_age_ms": 0}
+        admin.call(m.Heartbeat, self.theirs, [], {"running": len(tasks), "completed": len(tasks), "slots": 4})
+        return (
+            [admin.get(id) for id in tasks],
+            [row | ages for row in admin.call(m.Queues).queues if row["name"] == "salaries"],
+            [row for row in admin.call(m.Crons).crons if row["queue"] == "salaries"],
+            [row for row in admin.call(m.Jobs).jobs if row["filter"]["queue"] == "salaries"],
+            [row for row in admin.call(m.Workers).workers if "salaries" in row["queues"]],
+            admin.call(m.ReadNotes, ["salaries"]).notes,
+        )
+
+
+def walk(one: Cluster, other: Cluster, rows: Mapping[type[m.Message], Sequence[Fields]]) -> None:
+    hidden = one.hidden(), other.hidden()
+    for kind, asked in rows.items():
+        for fields in asked:
+            told, told_there = one.answers(kind, fields), other.answers(kind, fields)
+            assert str(told) == str(told_there), f"{kind.__name__}{fields}"
+            assert not [word for word in THEIR_WORDS if word in str(told) and word not in str(fields)], kind.__name__
+        assert (one.hidden(), other.hidden()) == hidden, f"{kind.__name__} has changed what is hidden"
+
+
+def test_nothing_tells_whether_there_are_other_queues() -> None:
+    walk(Cluster(0), Cluster(3), ROWS)
+
+
+def test_nothing_tells_what_is_in_them() -> None:
+    walk(Cluster(1, is_linked=True), Cluster(3, is_linked=True), ROWS)
+
+
+def test_a_name_that_is_taken_tells_no_more() -> None:
+    walk(Cluster(1), Cluster(3), TAKEN)

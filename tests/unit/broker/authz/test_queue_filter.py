@@ -1,0 +1,227 @@
+"""For a key that is bound to queues, the others do not exist: whatever it asks for, and whatever others do there."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.rig import Peer, task, task_id
+from tq.errors import InvalidRequest, NotFound, PermissionDenied, SessionLost, from_wire
+from tq.model.enums import Feature, Outcome, SubmitOutcome
+from tq.model.task_spec import ON_DONE, Spec, encode, promise_id
+from tq.protocol import messages as m
+
+MINE, OTHER = task_id(1), task_id(2)
+
+
+class Both:
+    """Task 1 is in mail.a, task 2 in secret."""
+
+    def __init__(self) -> None:
+        self.world = Guarded()
+        self.admin = self.world.come(ADMIN)
+        self.admin.submit(task(1, queue="mail.a"), task(2, queue="secret", unique=("u", 1), idempotency_key="k"))
+        key = make_key(self.admin, "ana", "submit", "read", "work", "operate", queues=["mail.*"])
+        self.ana: Peer = self.world.come(key)
+
+
+@pytest.fixture
+def both() -> Both:
+    return Both()
+
+
+@pytest.mark.parametrize("kind", [m.GetTask, m.ExplainTask, m.WaitTask])
+def test_a_task_in_another_queue_is_not_there(both: Both, kind: type[m.Message]) -> None:
+    more = (0,) if kind is m.WaitTask else ()
+    assert both.ana.call(kind, MINE, *more)
+    with pytest.raises(NotFound) as hidden:
+        both.ana.call(kind, OTHER, *more)
+    with pytest.raises(NotFound) as missing:
+        both.admin.call(kind, task_id(3), *more)
+    assert hidden.value.message.replace(OTHER.hex(), "") == missing.value.message.replace(task_id(3).hex(), "")
+    assert hidden.value.detail == missing.value.detail
+
+
+def test_lists_and_numbers_leave_them_out(both: Both) -> None:
+    both.admin.register(1, queues=("secret",))
+    both.admin.register(2, queues=("secret", "mail.a"))
+    assert [row["id"] for row in both.ana.call(m.ListTasks, {}).tasks] == [MINE]
+    assert both.ana.call(m.ListTasks, {"queue": "secret"}).tasks == []
+    assert [row["name"] for row in both.ana.call(m.Queues).queues] == ["mail.a"]
+    assert [(row["name"], row["queues"]) for row in both.ana.call(m.Workers).workers] == [("worker-2", ["mail.a"])]
+    stats = both.ana.call(m.Stats).stats
+    assert (stats["tasks"]["pending"], {row[0] for row in stats["events"]}) == (1, {"mail.a"})
+    assert both.admin.call(m.Stats).stats["tasks"]["pending"] == 2
+
+
+def test_events_of_them_are_not_told(both: Both) -> None:
+    first = both.ana.ask(m.Subscribe, None, [0, 0])
+    of_one = both.ana.ask(m.Subscribe, OTHER)
+    both.admin.submit(task(3, queue="secret"), task(4, queue="mail.b"))
+    both.admin.call(m.CancelTask, [OTHER], 0)
+    told = [(push.subscription, row[5]) for push in both.ana.pushes if isinstance(push, m.Event) for row in push.events]
+    assert set(told) == {(first, "mail.a"), (first, "mail.b")}
+    assert of_one not in [subscription for subscription, _ in told]
+
+
+def items(reply: Any) -> list[tuple[Any, str | None]]:
+    return [(state, error and error[0]) for state, error in reply.items]
+
+
+def test_what_is_done_to_tasks_passes_them_over(both: Both) -> None:
+    cancelled = both.ana.call(m.CancelTask, [OTHER, MINE, task_id(9)], 0)
+    assert items(cancelled) == [(None, "NOT_FOUND"), (5, None), (None, "NOT_FOUND")]
+    assert both.admin.state(OTHER) == "pending"
+    both.admin.call(m.CancelTask, [OTHER], 0)
+    assert items(both.ana.call(m.PurgeTasks, b"p" * 16, [MINE, OTHER])) == [(5, None), (None, "NOT_FOUND")]
+    assert items(both.ana.call(m.RetryTasks, b"r" * 16, [OTHER])) == [(None, "NOT_FOUND")]
+    assert both.admin.state(OTHER) == "cancelled"
+    for found in ({}, {"queue": "secret"}, {"state": "cancelled"}):
+        with pytest.raises(PermissionDenied, match=r"may only use the queues mail\.\*, not"):
+            both.ana.call(m.PurgeTasks, b"f" * 16, None, found)
+    assert both.ana.call(m.PurgeTasks, b"g" * 16, None, {"queue": "mail.a"}).job
+
+
+def test_submissions_to_them_are_refused_and_the_others_are_taken(both: Both) -> None:
+    reply = both.ana.submit(task(5, queue="secret"), task(6, queue="mail.a"))
+    refused, taken = reply.items
+    assert (refused[0], from_wire(refused[3]).code, taken) == (SubmitOutcome.INVALID, "PERMISSION_DENIED", 0)
+    reply = both.ana.submit(task(7, queue="mail.a"), task(8, queue="secret"), atomic=True)
+    assert [item[0] for item in reply.items] == [SubmitOutcome.NOT_DONE, SubmitOutcome.INVALID]
+
+
+def test_a_key_that_is_held_there_is_a_conflict_without_a_name(both: Both) -> None:
+    for spec in (
+        task(5, queue="mail.a", unique=("u", 1)),
+        task(5, queue="mail.a", idempotency_key="k"),
+        task(2, queue="mail.a"),
+    ):
+        ((outcome, state, id, error),) = both.ana.submit(spec).items
+        assert (outcome, state, id, error[0]) == (SubmitOutcome.CONFLICT, None, None, "CONFLICT")
+        assert OTHER.hex() not in str(error)
+    both.ana.submit(task(6, queue="mail.a", unique=("mine", 1)))
+    assert both.ana.submit(task(7, queue="mail.a", unique=("mine", 1))).items == [
+        [SubmitOutcome.DUPLICATE, 2, task_id(6), None]
+    ]
+
+
+def test_a_worker_gets_nothing_from_them(both: Both) -> None:
+    with pytest.raises(PermissionDenied, match="not secret"):
+        both.ana.register(1, queues=("mail.a", "secret"))
+    session = both.ana.register(1, queues=("mail.a",))
+    with pytest.raises(PermissionDenied):
+        both.ana.answer(both.ana.ask_claim(session, 1, queues=("secret",)))
+    nobodys = both.admin.register(2, queues=("secret",))
+    with pytest.raises(SessionLost):
+        both.ana.claim(nobodys, 1)
+    assert len(both.ana.claim(session, 1, 5)) == 1
+
+
+def test_they_cannot_be_set(both: Both) -> None:
+    both.ana.call(m.SetQueue, b"o" * 16, "mail.a", {"paused": True}, "x")
+    with pytest.raises(PermissionDenied):
+        both.ana.call(m.SetQueue, b"q" * 16, "secret", {"paused": True}, "x")
+
+
+def test_nothing_of_theirs_can_be_depended_on(both: Both) -> None:
+    """Not even to learn whether it is there."""
+
+    def after(number: int, parent: bytes) -> bytes:
+        return task(number, queue="mail.a", depends_on=((parent, ON_DONE),))
+
+    reply = both.ana.submit(after(5, OTHER), after(6, task_id(99)), after(7, MINE), after(8, task_id(7)))
+    codes = [from_wire(item[3]).code if item[3] else item[1] for item in reply.items]
+    assert codes == ["NOT_FOUND", "NOT_FOUND", 0, 0]
+
+
+def test_a_group_with_one_of_theirs_is_not_there(both: Both) -> None:
+    theirs, mine = b"t" * 16, b"m" * 16
+    member = task(20, queue="secret", unique=("held", 1))
+    both.admin.call(m.SubmitTask, [member], True, [[theirs, "g", 60_000, [task_id(20)], []]])
+    both.ana.call(m.SubmitTask, [task(21, queue="mail.a")], True, [[mine, "g", 60_000, [task_id(21)], []]])
+    assert both.ana.call(m.GetTask, mine).task["members"]["total"] == 1
+    assert len(both.ana.call(m.GroupMembers, mine).members) == 1
+    for kind, *more in ((m.GetTask,), (m.GroupMembers,), (m.ExplainTask,), (m.WaitTask, 0)):
+        with pytest.raises(NotFound):
+            both.ana.call(kind, theirs, *more)
+    assert items(both.ana.call(m.CancelTask, [theirs], 0)) == [(None, "NOT_FOUND")]
+    with pytest.raises(NotFound):
+        both.ana.call(m.SubmitTask, [task(22, queue="mail.a")], True, [[theirs, None, 60_000, [task_id(22)], []]])
+    (refused,) = both.ana.submit(task(23, queue="mail.a", depends_on=((theirs, ON_DONE),))).items
+    assert refused[3][0] == "NOT_FOUND"
+    held = task(24, queue="mail.a", unique=("held", 1))
+    reply = both.ana.call(m.SubmitTask, [held], True, [[b"n" * 16, "g", None, [task_id(24)], []]])
+    assert theirs.hex() not in str(reply)
+    assert theirs not in [item[2] for item in [*reply.items, *reply.groups]]
+    both.admin.call(m.SubmitTask, [task(25, queue="secret")], True, [[mine, None, None, [task_id(25)], []]])
+    with pytest.raises(NotFound):
+        both.ana.call(m.GetTask, mine)
+
+
+def test_no_handler_gets_the_result_of_one(both: Both) -> None:
+    """By leaving its task to it."""
+    session = both.ana.register(types=("work", Feature.INPUTS), queues=("mail.a",))
+    (grant,) = both.ana.claim(session, 1)
+    assert both.ana.report(session, [MINE, grant[3], int(Outcome.FOLLOW), [OTHER, "="]]) == [0]
+    seen = both.ana.call(m.GetTask, MINE, 4).task
+    assert (seen["state"], seen["error"][0]) == ("dead", "NotFound")
+    both.admin.submit(task(5, queue="mail.a"), task(6, queue="mail.a"))
+    first, _ = both.ana.claim(session, 2, 2)
+    assert both.ana.report(session, [task_id(5), first[3], int(Outcome.FOLLOW), [task_id(6), "="]]) == [0]
+    assert both.admin.state(task_id(5)) == "waiting"
+
+
+def test_no_function_learns_when_one_ends(both: Both) -> None:
+    """It waits as for a task that is not there."""
+    session = both.ana.register(queues=("mail.a",))
+    (grant,) = both.ana.claim(session, 1)
+    both.admin.submit(task(5, queue="mail.a"))
+    wait = [MINE, grant[3], int(Outcome.WAIT), [[[task_id(5), False], [OTHER, False]], None, True, [OTHER]]]
+    assert both.ana.report(session, wait) == [0]
+    assert both.admin.state(MINE) == "pending"
+
+
+def test_no_function_takes_one_along_when_it_is_cancelled(both: Both) -> None:
+    """It names that as its own."""
+    session = both.ana.register(queues=("mail.a",))
+    (grant,) = both.ana.claim(session, 1)
+    both.admin.submit(task(5, queue="mail.a"), task(6, queue="mail.a"))
+    body = [[[task_id(5), True]], None, True, [OTHER, task_id(6)]]
+    assert both.ana.report(session, [MINE, grant[3], int(Outcome.WAIT), body]) == [0]
+    both.ana.call(m.CancelTask, [MINE], 0)
+    assert [both.admin.state(id) for id in (MINE, OTHER, task_id(6))] == ["cancelled", "pending", "cancelled"]
+
+
+def test_nobody_takes_the_id_of_their_promise(both: Both) -> None:
+    """Else who asks there, or answers, would find it taken."""
+    theirs = promise_id("secret", "allowed", "order-17")
+    fields = {"queue": "mail.a", "type": "allowed", "headers": (("tq-key", "order-17"),), "promise": True}
+    yes = [0, ["text/plain", b"yes"]]
+    for spec in (Spec(theirs, "t", b"", "mail.a"), Spec(theirs, payload=b"", **fields)):
+        ((_outcome, _state, _id, error),) = both.ana.submit(encode(spec)).items
+        assert "choose another one" in error[1]
+    for kind, *values in (
+        (m.Settle, encode(Spec(theirs, payload=b"", **fields)), yes),
+        (m.SubmitTask, [], False, [[theirs, None, 1_000, [], []]]),
+        (m.RunAgain, theirs, MINE, []),
+    ):
+        with pytest.raises(InvalidRequest, match="choose another one"):
+            both.ana.call(kind, *values)
+    mine = promise_id("mail.a", "allowed", "order-17")
+    assert both.ana.call(m.Settle, encode(Spec(mine, payload=b"", **fields)), yes).outcome == 0
+    assert both.admin.submit(encode(Spec(theirs, "t", b"", "mail.a"))).items == [0]
+
+
+def test_who_may_submit_to_its_queue_answers_a_promise(both: Both) -> None:
+    theirs, mine = task(7, queue="secret", promise=True), task(8, queue="mail.a", promise=True)
+    both.admin.submit(theirs, mine)
+    yes = [0, ["text/plain", b"yes"]]
+    with pytest.raises(NotFound):
+        both.ana.call(m.Settle, task_id(7), yes)
+    with pytest.raises(PermissionDenied):
+        both.ana.call(m.Settle, theirs, yes)
+    assert both.ana.call(m.Settle, task_id(8), yes).outcome == 0
+    assert both.ana.call(m.Settle, mine, yes).outcome == 1
+    assert both.admin.call(m.GetTask, task_id(8)).task["worker"] == "ana"

@@ -1,0 +1,152 @@
+"""An API key that is bound to queues learns nothing from ids and keys that belong to other queues."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.authn.test_authentication import make_key
+from tests.unit.broker.authz.test_queue_filter import MINE, OTHER, Both
+from tests.unit.broker.rig import task, task_id
+from tq.auth.permissions import own_notes
+from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
+from tq.model.enums import ANSWER_HEADER, SubmitOutcome
+from tq.model.task_spec import JSON, ON_DONE
+from tq.protocol import messages as m
+
+GROUP, UNKNOWN = b"g" * 16, task_id(99)
+YES = [0, ["text/plain", b"yes"]]
+
+
+@pytest.fixture
+def both() -> Both:
+    return Both()
+
+
+def purge(both: Both, id: bytes) -> None:
+    both.admin.call(m.CancelTask, [id], 0)
+    both.world.advance_ms(1_000)
+    both.admin.call(m.PurgeTasks, id, [id])
+    both.world.advance_ms(1_000)
+    with pytest.raises(NotFound) as raised:
+        both.admin.get(id)
+    assert raised.value.detail["purged"]
+
+
+def hidden_group(both: Both) -> None:
+    both.admin.call(m.SubmitTask, [task(20, queue="secret")], True, [[GROUP, "g", None, [task_id(20)], []]])
+
+
+def refusal(both: Both, kind: type[m.Message], *fields: Any) -> tuple[type[TqError], str, Any]:
+    with pytest.raises(TqError) as raised:
+        both.ana.call(kind, *fields)
+    return type(raised.value), raised.value.message, raised.value.detail
+
+
+def taken(both: Both) -> Any:
+    """Return the item with which a submission is refused because a hidden task has its id."""
+    return both.ana.submit(task(2, queue="mail.a")).items[0]
+
+
+@pytest.mark.parametrize("id", [OTHER, GROUP])
+@pytest.mark.parametrize("kind", [m.GetTask, m.WaitTask, m.ExplainTask, m.GroupMembers])
+def test_a_purged_task_or_group_looks_like_an_unknown_id(both: Both, kind: type[m.Message], id: bytes) -> None:
+    more = (0,) if kind is m.WaitTask else ()
+    hidden_group(both)
+    purge(both, id)
+    unknown = str(refusal(both, kind, UNKNOWN, *more))
+    assert str(refusal(both, kind, id, *more)) == unknown.replace(UNKNOWN.hex(), id.hex())
+
+
+def test_an_answer_is_not_checked_against_a_hidden_promise(both: Both) -> None:
+    headers = ((ANSWER_HEADER, '{"type": "object", "required": ["salary"]}'),)
+    both.admin.submit(
+        task(7, queue="secret", promise=True, headers=headers), task(8, queue="mail.a", promise=True, headers=headers)
+    )
+    theirs, mine = (task(number, queue="mail.a", promise=True) for number in (7, 8))
+    first, *others = [refusal(both, m.Settle, theirs, [0, [JSON, data]]) for data in (b'{"salary": 1}', b"1", b"{}")]
+    assert first[0] is Conflict
+    assert others == [first, first]
+    assert refusal(both, m.Settle, mine, [0, [JSON, b"1"]])[0] is InvalidRequest
+
+
+def test_completing_a_promise_reveals_only_that_a_name_is_taken(both: Both) -> None:
+    live = refusal(both, m.Settle, task(2, queue="mail.a", promise=True), YES)
+    for key in ({"unique": ("u", 1)}, {"idempotency_key": "k"}):
+        assert refusal(both, m.Settle, task(7, queue="mail.a", promise=True, **key), YES) == live
+    purge(both, OTHER)
+    assert refusal(both, m.Settle, task(2, queue="mail.a", promise=True), YES) == live
+
+
+def test_a_purged_promise_of_the_callers_queue_is_reported_as_purged(both: Both) -> None:
+    promise = task(7, queue="mail.a", promise=True)
+    both.ana.submit(promise)
+    purge(both, task_id(7))
+    assert refusal(both, m.Settle, promise, YES)[2] == {"purged": True}
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_unique_key_does_not_lead_to_the_result_of_a_hidden_task(both: Both, atomic: bool) -> None:
+    parent = task(5, queue="mail.a", unique=("u", 1))
+    child = task(6, queue="mail.a", depends_on=((task_id(5), ON_DONE),))
+    assert both.ana.submit(parent, child, atomic=atomic).items[0] == taken(both)
+    with pytest.raises(NotFound):
+        both.admin.get(task_id(6))
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_refused_task_does_not_stand_in_for_a_hidden_one(both: Both, is_purged: bool) -> None:
+    if is_purged:
+        purge(both, OTHER)
+    decoy = task(2, queue="mail.a", depends_on=((UNKNOWN, ON_DONE),))
+    child = task(6, queue="mail.a", depends_on=((OTHER, ON_DONE),))
+    *refused, accepted = both.ana.submit(decoy, child, task(7, queue="mail.a")).items
+    assert ([item[0] for item in refused], accepted) == ([SubmitOutcome.INVALID] * 2, 0)
+    with pytest.raises(NotFound):
+        both.admin.get(task_id(6))
+
+
+def test_a_resubmission_is_a_duplicate_after_a_hidden_task_has_taken_its_unique_key(both: Both) -> None:
+    mine = task(5, queue="mail.a", unique=("shared", 1))
+    both.ana.submit(mine)
+    both.ana.call(m.CancelTask, [task_id(5)], 0)
+    assert both.admin.submit(task(6, queue="secret", unique=("shared", 1))).items == [0]
+    assert both.ana.submit(mine).items[0][0] == SubmitOutcome.DUPLICATE
+
+
+def test_a_duplicate_of_a_purged_task_names_it_only_if_the_content_is_the_same(both: Both) -> None:
+    for number, queue in ((5, "secret"), (6, "mail.a")):
+        both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
+        purge(both, task_id(number))
+    theirs, mine = both.ana.submit(
+        task(7, queue="mail.a", unique=("secret", 1), unique_ms=600_000),
+        task(8, queue="mail.a", unique=("mail.a", 1), unique_ms=600_000),
+    ).items
+    assert theirs == [SubmitOutcome.DUPLICATE, None, None, None]
+    assert (mine[0], mine[2]) == (SubmitOutcome.DUPLICATE, task_id(6))
+
+
+def test_the_id_of_a_purged_group_reveals_no_state(both: Both) -> None:
+    hidden_group(both)
+    purge(both, GROUP)
+    new = both.ana.call(m.SubmitTask, [task(21, queue="mail.a")], True, [[GROUP, "g", None, [task_id(21)], []]])
+    assert new.groups == [taken(both)]
+    assert both.ana.call(m.SubmitTask, [], True, [[GROUP, "g", None, [], []]]).groups[0][1] is None
+
+
+def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> None:
+    both.admin.call(m.CancelTask, [MINE, OTHER], 0)
+    both.admin.call(m.RunAgain, task_id(7), OTHER, [])
+    assert refusal(both, m.RunAgain, task_id(7), MINE, [])[0] is Conflict
+
+
+def test_a_key_may_use_its_own_notes_but_not_those_of_other_keys(both: Both) -> None:
+    operator = both.world.come(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
+    viewer = both.world.come(make_key(both.admin, "eve", "read", seed=3))
+    own, other = own_notes("bob") + "1", own_notes("ana") + "1"
+    operator.call(m.ChangeNotes, [[0, own, b"value", 60_000]])
+    assert operator.call(m.ReadNotes, [own]).notes == [b"value"]
+    for peer, names in ((operator, [own, other]), (both.ana, [own]), (viewer, [own_notes("eve") + "1"])):
+        with pytest.raises(PermissionDenied):
+            peer.call(m.ChangeNotes, [[0, name, b"value", 60_000] for name in names])

@@ -1,0 +1,114 @@
+"""A secret that is pasted in the wrong place is written nowhere, and one that has leaked is ended by pasting it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, create, make_key
+from tests.unit.broker.rig import blank, task, task_id
+from tq.auth import api_keys
+from tq.errors import InvalidRequest, NotFound, from_wire
+from tq.model import task_spec
+from tq.model.enums import Outcome, SubmitOutcome
+from tq.protocol import messages as m
+from tq.sim.random import SeededRandom
+from tq.statemachine import commands
+
+KEY = api_keys.new(SeededRandom(7))
+PLAN = {"expression": "@daily", "task": blank()}
+PLACES: list[tuple[type[m.Message], Any]] = [
+    (m.SetQueue, (b"q" * 16, KEY.text, {"paused": True}, "ana")),
+    (m.SetQueue, (b"q" * 16, "mail", {"paused": True, "reason": f"see {KEY.text}"}, "ana")),
+    (m.SetQueue, (b"q" * 16, "mail", {"paused": True}, KEY.text)),
+    (m.ListTasks, ({"tag": KEY.text},)),
+    (m.BeginJob, (b"j" * 16, "cancel", {"queue": KEY.text})),
+    (m.PurgeTasks, (b"p" * 16, None, {"type": KEY.text})),
+    (m.SetCron, (b"c" * 16, KEY.text, "set", {"plan": PLAN})),
+    (m.SetCron, (b"c" * 16, "nightly", "set", {"plan": {**PLAN, "task": blank(queue=KEY.text)}})),
+    (m.SetCron, (b"c" * 16, "nightly", "pause", {"reason": KEY.text})),
+    (m.Keys, ("create", {"id": KEY.id, "name": KEY.text, "secret": ["sha256", KEY.hash], "permissions": ["read"]})),
+    (m.Audit, (None, {"by": KEY.text})),
+    (m.RegisterWorker, (b"s" * 16, KEY.text, ["work"], ["mail"])),
+    (m.RegisterWorker, (b"s" * 16, "w", ["work"], [KEY.text])),
+    (m.DrainWorker, (KEY.text,)),
+    (m.ChangeNotes, ([[0, KEY.text, b"value", 1_000]],)),
+    (m.Tell, ([[KEY.text, "", b"hello"]],)),
+    (m.SubmitTask, ([task(1)], True, [[b"g" * 16, KEY.text, None, [task_id(1)], []]])),
+]
+
+
+@pytest.fixture
+def world() -> Guarded:
+    return Guarded()
+
+
+@pytest.mark.parametrize(("kind", "fields"), PLACES)
+def test_nothing_is_named_by_a_secret(world: Guarded, kind: type[m.Message], fields: tuple[Any, ...]) -> None:
+    admin = world.come(ADMIN)
+    index = world.broker.applied_index
+    with pytest.raises(InvalidRequest, match=f"tq keys revoke {KEY.id}") as refusal:
+        admin.call(kind, *fields)
+    assert KEY.text[-20:] not in f"{refusal.value} {refusal.value.detail}"
+    assert world.broker.applied_index == index, "something was written"
+
+
+@pytest.mark.parametrize(
+    "more", [{"queue": KEY.text}, {"type": KEY.text}, {"tags": (KEY.text,)}, {"idempotency_key": KEY.text}, {"headers": (("k", KEY.text),)}]
+)  # fmt: skip
+def test_a_task_may_have_one_in_its_payload_alone(world: Guarded, more: dict[str, Any]) -> None:
+    admin = world.come(ADMIN)
+    fields = {"type": "work", "payload": b"about " + KEY.text.encode()}
+    mine, other = [
+        task_spec.encode(task_spec.Spec(task_id(number), **(fields | more_))) for number, more_ in ((1, {}), (2, more))
+    ]
+    taken, refused = admin.submit(mine, other).items
+    assert (taken, refused[0]) == (0, SubmitOutcome.INVALID)
+    assert KEY.id in from_wire(refused[3]).message
+    assert admin.get(task_id(1))["payload"] == fields["payload"]
+
+
+def test_what_a_handler_says_is_kept_without_it(world: Guarded) -> None:
+    admin = world.come(ADMIN)
+    admin.submit(task(1))
+    session = admin.register()
+    (grant,) = admin.claim(session, 1)
+    error = ["ValueError", f"refused {KEY.text}", f"Traceback: key={KEY.text!r}"]
+    admin.report(session, [task_id(1), grant[3], int(Outcome.FAIL), [error, True, None]])
+    seen = str(admin.get(task_id(1)))
+    assert KEY.text[-20:] not in seen
+    assert KEY.id in seen
+
+
+@pytest.mark.parametrize("change", ["revoke", "rotate"])
+def test_a_leaked_key_is_ended_by_pasting_it(world: Guarded, change: str) -> None:
+    admin = world.come(ADMIN)
+    key = make_key(admin, "ci", "read")
+    asked = {"key": f" {key.text}\n"}
+    if change == "rotate":
+        asked |= {"secret": ["sha256", bytes(32)]}
+    (told,) = admin.call(m.Keys, change, asked).keys
+    assert told["id"] == key.id
+    rows = admin.call(m.Audit).rows
+    assert (rows[0]["what"], rows[0]["facts"]["key"]) == (f"key.{change}", key.id)
+
+
+def test_a_leaked_password_is_ended_by_pasting_it(world: Guarded) -> None:
+    admin = world.come(ADMIN)
+    create(admin, KEY, "ana", "read", secret=["bcrypt", b"hash"])
+    assert admin.call(m.Keys, "revoke", {"key": "ana:correct horse battery"}).keys[0]["revoked"]
+    with pytest.raises(NotFound, match="'eva'"):
+        admin.call(m.Keys, "revoke", {"key": "eva:correct horse battery"})
+    assert "battery" not in str(admin.call(m.Audit).rows)
+
+
+def test_what_an_older_node_has_written_down_is_not_shown(world: Guarded) -> None:
+    admin = world.come(ADMIN)
+    make_key(admin, "ci", "read")
+    note = commands.AuditNote("", "client", "key.revoke", [["key", KEY.text]], "NOT_FOUND")
+    world.broker.leadership.proposer.propose(note, 1, 100, lambda _answer, _index: None)
+    world.settle()
+    rows = admin.call(m.Audit).rows
+    assert KEY.id in rows[0]["facts"]["key"]
+    assert KEY.text[-20:] not in str(rows)

@@ -1,0 +1,164 @@
+"""When something new may be written to the log: all voters know it, as they said themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tests.simulation.cluster.three_brokers import NAMES, Brokers
+from tq.broker.cluster.format_gate import FORMAT_OF_SILENT, Formats
+from tq.broker.leader.services import incremental
+from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
+from tq.protocol import messages as m
+from tq.statemachine import decode, format_version
+from tq.statemachine.commands import QueueSet
+
+NEXT = format_version.FORMATS[-1] + 1
+"""A format that no code has yet."""
+
+
+class Rig:
+    """n1 leads n2 and n3."""
+
+    def __init__(self) -> None:
+        self.voters = ["n1", "n2", "n3"]
+        self.in_state = 1
+        self.asked: list[Callable[[Any], None]] = []
+        self.formats = Formats("n1", lambda: self.voters, lambda: self.in_state, self.asked.append)
+
+    def refusal(self, format_: int = NEXT) -> TqError | None:
+        return self.formats.refusal(format_)
+
+
+@pytest.fixture
+def rig() -> Rig:
+    rig = Rig()
+    for peer in ("n2", "n3"):
+        rig.formats.connected(peer, True)
+    return rig
+
+
+def test_all_have_said_that_they_know_it(rig: Rig) -> None:
+    rig.formats.reported("n2", [1, NEXT])
+    rig.formats.reported("n3", [1, NEXT + 1])
+    assert rig.refusal() is None
+    refusal = rig.refusal(NEXT + 1)
+    assert isinstance(refusal, Unsupported)
+    assert refusal.detail == {"nodes": ["n2"]}
+
+
+@pytest.mark.parametrize("told", [None, [1, 2], "3", [1], {"a": 1}])
+def test_who_says_nothing_of_it_is_to_be_upgraded(rig: Rig, told: object) -> None:
+    rig.formats.reported("n2", told)
+    rig.formats.reported("n3", told)
+    refusal = rig.refusal()
+    assert isinstance(refusal, Unsupported)
+    assert "upgrade n2 and n3" in refusal.message
+    assert rig.refusal(FORMAT_OF_SILENT) is None
+
+
+def test_who_was_not_asked_yet_is_asked_and_the_client_comes_again(rig: Rig) -> None:
+    rig.formats.reported("n2", [1, NEXT])
+    assert len(rig.asked) == 1  # one question is on its way
+    refusal = rig.refusal()
+    assert isinstance(refusal, BrokerUnavailable)
+    assert refusal.retryable
+    assert "n3" in refusal.message
+    assert len(rig.asked) == 1
+    rig.asked[0]({})  # it is over, and n3 said nothing
+    rig.refusal()
+    assert len(rig.asked) == 2
+
+
+def test_a_node_that_is_away_counts_as_it_was(rig: Rig) -> None:
+    rig.formats.reported("n2", [1, NEXT])
+    rig.formats.reported("n3", [1, NEXT])
+    rig.formats.connected("n3", False)
+    assert rig.refusal() is None
+
+
+def test_a_node_that_comes_back_may_be_an_older_one(rig: Rig) -> None:
+    rig.formats.reported("n2", [1, NEXT])
+    rig.formats.reported("n3", [1, NEXT])
+    rig.formats.connected("n3", False)
+    rig.formats.connected("n3", True)
+    assert isinstance(rig.refusal(), BrokerUnavailable)  # it is not known yet
+    rig.formats.reported("n3", None)
+    refusal = rig.refusal()
+    assert isinstance(refusal, Unsupported)
+    assert "upgrade n3" in refusal.message
+
+
+def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
+    rig.formats.reported("n2", [1, NEXT])
+    rig.formats.connected("n3", False)
+    refusal = rig.refusal()
+    assert isinstance(refusal, Unsupported)
+    assert "start n3" in refusal.message
+
+
+def test_what_the_state_has_already_is_refused_to_nobody(rig: Rig) -> None:
+    rig.in_state = NEXT
+    assert rig.refusal() is None
+    assert rig.formats.open == NEXT
+
+
+def test_a_node_alone_asks_nobody() -> None:
+    rig = Rig()
+    rig.voters = ["n1"]
+    assert rig.refusal() is None
+    assert rig.asked == []
+
+
+# ---- whole brokers ---------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def next_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All code here knows one format more, and the settings of the queue "later"
+    need it. The cluster is not a new one."""
+    monkeypatch.setattr(incremental, "newest_format", lambda *_: None)
+    monkeypatch.setattr(format_version, "FORMATS", range(1, NEXT + 1))
+    monkeypatch.setitem(decode._BY_OP, NEXT, decode._BY_OP[NEXT - 1])  # type: ignore[index]
+    monkeypatch.setattr(QueueSet, "format", property(lambda command: NEXT if command.queue == "later" else 2))
+
+
+def pause(brokers: Brokers, number: int, queue: str) -> m.Message:
+    """What the leader answers to whoever pauses it."""
+    replies: list[m.Message] = []
+    peer = brokers.peer(brokers.elect())
+    peer.ask(lambda rid: m.SetQueue(rid, b"%016d" % number, queue, {"paused": True}, "ana"), replies.append)
+    brokers.run_until(lambda: bool(replies), "an answer")
+    return replies[0]
+
+
+def test_a_cluster_uses_what_is_new_when_its_last_node_is_upgraded(next_version: None) -> None:
+    brokers = Brokers(1)
+    for name in NAMES:
+        brokers.start(name)
+    leader = brokers.elect()
+    old = next(name for name in NAMES if name != leader)
+    broker = brokers[old].broker
+    assert broker is not None
+    broker.others.gather._own = broker.status.of_node  # as the version before the first that says it
+    for other in brokers.members.values():
+        if other.broker is not None and other.broker is not broker:
+            other.broker.on_peer(old, True)
+    for _ in range(10):
+        brokers.step()
+
+    refused = pause(brokers, 1, "later")
+    assert isinstance(refused, m.ErrorReply)
+    error = from_wire(refused.error)
+    assert isinstance(error, Unsupported)
+    assert f"upgrade {old}" in error.message
+    assert isinstance(pause(brokers, 2, "mail"), m.SetQueueReply)  # what is old goes on
+
+    brokers.lose_power(old)
+    brokers.start(old)
+    for _ in range(10):
+        brokers.step()
+    assert isinstance(pause(brokers, 3, "later"), m.SetQueueReply)
+    brokers.run_until(lambda: len(brokers.digests()) == 1, "equal states")

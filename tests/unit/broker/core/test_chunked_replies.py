@@ -1,0 +1,176 @@
+"""Long answers: others are served while they are made."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.cost import steps
+from tests.unit.broker.rig import World, task, task_id
+from tq import limits
+from tq.broker.core import chunked_replies
+from tq.broker.handlers import admin
+from tq.errors import Backpressure, PayloadTooLarge
+from tq.protocol import messages as m
+from tq.protocol.codec import encode
+from tq.statemachine.views import queries
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def many_queues(world, count=600):
+    client = world.connect()
+    for start in range(0, count, 200):
+        client.submit(*[task(n, queue=f"queue-{n:04}") for n in range(start, start + 200)])
+    return client
+
+
+@pytest.mark.parametrize("kind", [m.Queues, m.Workers, m.Stats])
+def test_no_turn_does_all_of_it(world, kind):
+    client = many_queues(world)
+    for number in range(300):
+        client.register(number + 1, types=tuple(f"type-{n}" for n in range(20)))
+    other = world.connect()
+    rid = client.ask(kind)
+    waiting = other.ask(m.Ping)
+    costs, answered = [], None
+    client.serve()
+    other.serve()
+    while rid not in client.answers:
+        costs.append(steps(world.passes.run_once))
+        for peer in (client, other):
+            peer.connection.flush()
+            peer.take()
+        if waiting in other.answers and answered is None:
+            answered = len(costs)
+    assert answered == 1
+    assert len(costs) >= 3
+    assert max(costs) < sum(costs) / 2 or kind is m.Stats
+
+
+def test_the_whole_is_what_it_was(world):
+    client = many_queues(world)
+    broker = world.broker
+    rows = [row for page in queries.queue_pages(broker.txn, broker.replica.log_time.now_ms()) for _number, row in page]
+    assert client.call(m.Queues).queues == sorted(rows, key=lambda row: row["name"])
+    stats = client.call(m.Stats).stats
+    assert stats["events"] == [[f"queue-{n:04}", "created", 1] for n in range(600)]
+    assert stats["tasks"]["pending"] == 600
+
+
+def test_what_outgrows_a_message_names_a_way_out(world, monkeypatch):
+    client = many_queues(world)
+    monkeypatch.setattr("tq.broker.core.connection.REPLY_BYTES", (16 << 20) - 10_000)
+    with pytest.raises(PayloadTooLarge, match="600 queues do not fit into one answer; /metrics"):
+        client.call(m.Queues)
+    assert client.call(m.Ping).index
+
+
+def test_what_one_worker_says_of_itself_hides_no_other(world, monkeypatch):
+    monkeypatch.setattr(admin, "WORKERS_BYTES", 3 * 1_000)
+    peer = world.connect()
+    peer.register(1)
+    peer.register(2, types=tuple(f"type-{n}" for n in range(500)))
+    peer.call(
+        m.RegisterWorker,
+        b"talks a lot".ljust(16),
+        "x",
+        ["work"],
+        ["default"],
+        {f"chapter {n}": "x" * 1_000 for n in range(5)},
+    )
+    plain, many, talks = peer.call(m.Workers).workers
+    assert "left_out" not in plain
+    assert (len(many["types"]), many["left_out"]) == (10, {"types": 490})
+    assert (talks["info"], talks["types"]) == ({}, ["work"])
+
+
+def test_long_answers_are_bounded_and_end_with_their_connection(world, monkeypatch):
+    many_queues(world)
+    monkeypatch.setattr(chunked_replies, "ANSWERS_MAX", 2)
+    peers = [world.connect() for _ in range(3)]
+    rids = [peer.ask(m.Stats) for peer in peers]
+    for peer in peers:
+        peer.serve()
+    assert len(world.broker.replica.sliced_answers) == 2
+    with pytest.raises(Backpressure):
+        peers[2].answer(rids[2])
+    rid = peers[0].ask(m.Stats)
+    peers[0].serve()
+    peers[0].close()
+    world.settle()
+    assert len(world.broker.replica.sliced_answers) == 0
+    assert rid not in peers[0].answers
+
+
+def test_who_reads_slowly_is_made_no_more_and_cut_off_from_nothing(world, monkeypatch):
+    """All that it asks for together is above what may stand unread."""
+    client = many_queues(world)
+    size = len(encode(client.call(m.Queues)))
+    monkeypatch.setattr(chunked_replies, "AT_ONCE", 0)
+    monkeypatch.setattr(chunked_replies, "READ_PAUSE_BYTES", size)
+    monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 3 * size)
+    client.socket.room = size // 2
+    client.reads = False
+    rids = [client.ask(m.Queues) for _ in range(10)]
+    world.advance_ms(1_000)
+    assert not client.is_closed
+    client.reads = True
+    world.advance_ms(1_000)
+    assert all(len(client.answer(rid).queues) == 600 for rid in rids)
+
+
+def test_what_one_event_brings_a_thousand_comes_in_turns(world):
+    peer, made = world.connect(), []
+
+    def endless():
+        while True:
+            made.append(1)
+            yield
+
+    for n in range(100):
+        world.broker.replica.sliced_answers.answer(peer.connection, n, endless(), is_owed=True)
+    assert len(made) == 12, "three of each that is begun"
+    assert len(world.broker.replica.sliced_answers) == 100, "more than long answers that are asked for"
+
+
+def lazy_reader(world):
+    """Has asked for 1.5 MB, and reads none of it."""
+    peer = world.connect(room=10_000)
+    peer.reads = False
+    return peer, peer.ask(m.GetTask, task_id(1))
+
+
+def test_large_answers_that_nobody_reads_are_bounded_in_sum(monkeypatch):
+    monkeypatch.setattr(limits, "UNREAD_BYTES_MAX", 4 * limits.MIB)
+    world = World()
+    peer = world.connect()
+    peer.submit(task(1, payload=bytes(1_500_000)), task(2))
+    lazy = [lazy_reader(world) for _ in range(10)]
+    world.settle()
+    held = [peer.connection.out_bytes for peer, _rid in lazy]
+    assert sum(held) < 4 * limits.MIB + 1_600_000
+    assert len(peer.get(task_id(2))["payload"]) == 1, "small ones do not wait"
+    rid = peer.ask(m.GetTask, task_id(1))
+    world.settle()
+    assert rid not in peer.answers
+    world.advance_ms(5 * chunked_replies.IDLE_MS)
+    assert len(peer.answer(rid).task["payload"]) == 1_500_000
+    assert any(peer.is_closed for peer, _rid in lazy)
+
+
+def test_who_reads_slowly_stays(monkeypatch):
+    monkeypatch.setattr(limits, "UNREAD_BYTES_MAX", 3 * limits.MIB)
+    world = World()
+    world.connect().submit(task(1, payload=bytes(1_500_000)))
+    slow = [lazy_reader(world) for _ in range(6)]
+    for _ in range(60):
+        for peer, _rid in slow:
+            peer.socket.room += 100_000  # a second's share of a slow link
+            peer.connection.flush()
+        world.advance_ms(1_000)
+    for peer, rid in slow:
+        peer.reads = True
+        assert len(peer.answer(rid).task["payload"]) == 1_500_000

@@ -1,0 +1,75 @@
+"""Requests that came together: one connection does not keep the loop."""
+
+from __future__ import annotations
+
+from tests.unit.broker.rig import World
+from tq.broker.cluster.relay import REQUEST
+from tq.broker.core import framing
+from tq.model import cbor
+from tq.protocol import messages as m
+from tq.protocol.codec import encode
+from tq.protocol.frames import FrameReader
+from tq.raft.transport.frames import CHANNEL_FORWARD
+
+
+def test_many_requests_are_answered_in_turns():
+    """Each takes 3 ms, and 10 ms are a turn."""
+    world = World()
+    peer = world.connect()
+    connection, now_ms = peer.connection, 0
+
+    def now_s() -> float:
+        nonlocal now_ms
+        now_ms += 3
+        return now_ms / 1000
+
+    connection.now_s = now_s
+    rids = [peer.ask(m.ListTasks, {}) for _ in range(20)]
+    data = connection._way.recv(1 << 20)
+    goes_on, answered = framing.take_requests(world.broker, connection, data), []
+    while True:
+        peer.take()
+        answered.append(len(peer.answers.keys() & set(rids)))
+        if not connection.has_more:
+            break
+        goes_on = framing.answer_requests(world.broker, connection)
+    assert goes_on
+    assert answered == [5, 10, 15, 20, 20]
+
+
+async def test_the_shell_goes_on_where_it_stopped(monkeypatch):
+    from tests.unit.broker.server.test_listen import running
+
+    monkeypatch.setattr(framing, "TURN_S", 0.0)
+    async with running() as run:
+        client = await run.connect()
+        rids = [await client.send(m.Ping) for _ in range(50)]
+        for rid in rids:
+            await client.answer(rid)
+
+
+def test_clients_of_other_nodes_have_one_turn_together(monkeypatch):
+    """Each of their requests takes 3 ms."""
+    world, sent = World(), []
+    broker = world.broker
+    monkeypatch.setattr(broker.others.relay, "_send", lambda _peer, data: sent.append(data) or True)
+    ask = broker.dispatch.request
+
+    def slowly(asker, message):
+        world.clock.advance_ms(3)
+        ask(asker, message)
+
+    monkeypatch.setattr(broker.dispatch, "request", slowly)
+    for rid in range(20):
+        asked = encode(m.ListTasks(rid, {}, linearizable=True))
+        broker.on_peer_message("n2", CHANNEL_FORWARD, cbor.dumps([REQUEST, bytes([rid % 2]), asked]))
+    assert broker.statistics.counters.requests == 4
+    broker.before_turn()
+    assert 4 < broker.statistics.counters.requests < 12
+    for _ in range(5):
+        broker.before_turn()
+    assert broker.statistics.counters.requests == 20
+    world.settle()
+    replies = FrameReader(1 << 20)
+    replies.receive(b"".join(cbor.loads(data)[2] for data in sent))
+    assert sum(1 for _ in iter(replies.next_frame, None)) == 20

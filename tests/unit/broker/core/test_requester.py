@@ -1,0 +1,74 @@
+"""Handlers need no more of who asks than ``Asker`` says: any other way to ask can stand in for a connection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tests.unit.broker.handlers.test_dispatch import REQUESTS, with_group
+from tests.unit.broker.rig import SESSION, World, task, task_id
+from tq.broker.core.principal import ANYBODY
+from tq.broker.core.requester import Asker
+from tq.errors import TqError, to_wire
+from tq.model import cbor
+from tq.protocol import messages as m
+
+
+class Plain:
+    """Keeps what it is answered, as messages."""
+
+    def __init__(self) -> None:
+        self.peer = "a test"
+        self.principal = ANYBODY
+        self.is_relayed = False
+        self.is_closed = False
+        self.out_bytes = 0
+        self.on_close: dict[object, Callable[[], object]] = {}
+        self.got: list[Any] = []
+
+    def send(self, message: m.Message) -> bool:
+        self.got.append(message)
+        return True
+
+    def welcome(self, reply: m.HelloReply) -> None:
+        self.send(reply)
+
+    def send_error(self, rid: int | None, error: TqError) -> None:
+        self.send(m.ErrorReply(rid, to_wire(error)))
+
+    def end(self, error: TqError) -> None:
+        self.send_error(None, error)
+
+    def send_events(self, subscription: int, events: bytes) -> None:
+        self.send(m.Event(subscription, cbor.loads(events)))
+
+    def send_items(self, reply: m.Message, items: Sequence[bytes]) -> None:
+        self.send(reply)
+
+    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
+        self.send(m.ClaimReply(rid, index, grants))
+
+
+def test_every_request_is_answered_to_it() -> None:
+    world = World()
+    with_group(world)
+    plain = Plain()
+    asker: Asker = plain
+    for rid, (kind, fields) in enumerate(REQUESTS.items()):
+        world.broker.request(asker, kind(rid, *fields))  # type: ignore[call-arg]  # every request begins with its id
+        world.settle()
+        answers = [message for message in plain.got if getattr(message, "rid", None) == rid]
+        assert [message.TYPE for message in answers] == [kind.TYPE | 0x80], kind
+
+
+def test_it_is_pushed_what_it_did_not_ask_for() -> None:
+    world = World()
+    plain = Plain()
+    world.broker.request(plain, m.Subscribe(1))
+    world.broker.request(plain, m.RegisterWorker(2, SESSION, "w", ["work"], ["default"]))
+    world.settle()
+    world.broker.request(plain, m.ClaimTask(3, SESSION, 1, [], 1, 20_000))
+    peer = world.connect()
+    peer.submit(task(1))
+    peer.call(m.CancelTask, [task_id(1)], 5_000)
+    assert {type(message) for message in plain.got} >= {m.Event, m.ClaimReply, m.CancelRunning}

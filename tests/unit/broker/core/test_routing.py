@@ -1,0 +1,138 @@
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from tq import config
+from tq.broker.core.routing import HOLD_MS, Leader, Route, Routing, route
+from tq.sim.clock import VirtualClock
+
+PEERS = tuple(config.PeerEntry(f"n{n}", f"127.0.0.1:{7400 + n}", f"127.0.0.1:{7500 + n}") for n in (1, 2, 3))
+
+
+def table() -> list[tuple[str, str, str]]:
+    """That of the docstring, which readers go by."""
+    lines = (route.__doc__ or "").partition("::")[2].splitlines()
+    rows = [line.split() for line in lines if line.split() and line.split()[0] in Leader.__members__]
+    return [(leader, client, relayed) for leader, client, relayed in rows]
+
+
+def test_the_table_names_each_case() -> None:
+    assert [row[0] for row in table()] == list(Leader.__members__)
+
+
+@pytest.mark.parametrize(("leader", "client", "relayed"), table())
+def test_what_needs_the_leader_goes_where_the_table_says(leader: str, client: str, relayed: str) -> None:
+    assert route(Leader[leader], needs_leader=True, is_relayed=False) is Route[client]
+    assert route(Leader[leader], needs_leader=True, is_relayed=True) is Route[relayed]
+
+
+@pytest.mark.parametrize("leader", Leader)
+@pytest.mark.parametrize("is_relayed", [True, False])
+def test_what_needs_no_leader_is_answered_here(leader: Leader, is_relayed: bool) -> None:
+    assert route(leader, needs_leader=False, is_relayed=is_relayed) is Route.ANSWER
+
+
+# ---- who leads, as a node sees it ----------------------------------------------------------------------
+
+
+class Node:
+    def __init__(self) -> None:
+        self.voting = SimpleNamespace(
+            voters=("n1", "n2", "n3"),
+            peers=["n2", "n3"],
+            members=["n1", "n2", "n3"],
+            admitted={},
+            removed=False,
+            listed_index=0,
+        )
+        self.committed = SimpleNamespace(index=0)
+        self.leader_id: str | None = None
+        self.leads_term = 0
+
+
+class Rig:
+    """Node n1 of three."""
+
+    def __init__(self) -> None:
+        self.node = Node()
+        self.clock = VirtualClock()
+        node = config.NodeSection(id="n1")
+        settings = config.Config(node=node, cluster=config.ClusterSection(peers=PEERS, secret_file="secret"))
+        self.routing = Routing(settings, self.node, self.clock)  # type: ignore[arg-type]
+
+    def led_by(self, leader: str | None) -> None:
+        self.node.leader_id = leader
+        self.routing.has_changed()
+
+
+@pytest.fixture
+def rig() -> Rig:
+    return Rig()
+
+
+def test_a_node_that_starts_has_no_leader_to_wait_for(rig):
+    assert rig.routing.leader is Leader.LOST
+    assert rig.routing.leader_address is None
+
+
+def test_its_own_term(rig):
+    rig.node.leads_term = 5
+    rig.led_by("n1")
+    assert rig.routing.leader is Leader.SOON
+    rig.routing.is_serving = True
+    assert rig.routing.leader is Leader.HERE
+    assert rig.routing.leader_address == "127.0.0.1:7501"
+    assert rig.routing.leader_elsewhere is None
+
+
+def test_another_one_that_can_be_reached(rig):
+    rig.led_by("n2")
+    rig.routing.peer_changed("n2", is_reachable=True)
+    assert rig.routing.leader is Leader.THERE
+    assert rig.routing.leader_address == rig.routing.leader_elsewhere == "127.0.0.1:7502"
+
+
+def test_a_leader_that_is_lost_is_waited_for_as_long_as_an_election_takes(rig):
+    rig.led_by("n2")
+    rig.routing.peer_changed("n2", is_reachable=True)
+    rig.node.leader_id = None
+    assert rig.routing.leader is Leader.AWAY, "before the next turn has noticed it"
+    assert rig.routing.has_changed()
+    assert not rig.routing.has_changed()
+    rig.clock.advance_ms(HOLD_MS - 1)
+    assert rig.routing.leader is Leader.AWAY
+    rig.clock.advance_ms(1)
+    assert rig.routing.leader is Leader.LOST
+
+
+def test_a_way_that_is_lost_is_waited_for_as_long(rig):
+    """Then the relay is asked all the same, and says that it cannot reach the leader."""
+    rig.led_by("n2")
+    rig.routing.peer_changed("n2", is_reachable=True)
+    rig.clock.advance_ms(60_000)
+    rig.routing.peer_changed("n3", is_reachable=False)
+    rig.routing.peer_changed("n2", is_reachable=False)
+    assert rig.routing.leader is Leader.AWAY
+    rig.clock.advance_ms(HOLD_MS)
+    assert rig.routing.leader is Leader.THERE
+
+
+def test_who_is_refused_hears_the_reason(rig):
+    """Not that this node does not lead, where no node can."""
+    assert "no majority: n1 cannot reach n2 and n3, of 3 nodes" in rig.routing.refusal().message
+    rig.routing.peer_changed("n3", is_reachable=True)
+    assert "no leader now" in rig.routing.refusal().message
+    rig.led_by("n3")
+    refusal = rig.routing.refusal()
+    assert (refusal.message, refusal.leader) == ("this node does not lead the cluster", "127.0.0.1:7503")
+
+
+def test_who_was_removed_refuses_at_once(rig: Rig) -> None:
+    rig.led_by("n2")
+    rig.routing.peer_changed("n2", is_reachable=True)
+    assert rig.routing.leader is Leader.THERE
+    rig.node.voting.removed = True
+    assert rig.routing.leader is Leader.LOST
+    assert "n1 was removed from the cluster" in rig.routing.refusal().message

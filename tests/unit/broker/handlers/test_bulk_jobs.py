@@ -1,0 +1,139 @@
+"""Bulk jobs as clients ask for them: begun, followed, stopped, counted, and by whom."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
+from tests.unit.broker.rig import Peer, World, task, task_id, with_task
+from tq import limits
+from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied
+from tq.model.enums import Feature
+from tq.protocol import messages as m
+from tq.statemachine.apply import Machine
+
+JOB = b"j" * 16
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def ended(peer: Peer, id: bytes = JOB) -> dict[str, Any]:
+    for _ in range(100):
+        (job,) = peer.call(m.Jobs, id).jobs
+        if job["end"]:
+            return dict(job)
+        peer.world.advance_ms(50)
+    raise AssertionError(job)
+
+
+def test_a_cancel_of_many_is_a_job(world: World) -> None:
+    peer = world.connect()
+    peer.submit(*[task(n, queue="mail") for n in range(5)], task(5))
+    job = peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}, by="ana@here").job
+    assert (job["verb"], job["by"], job["filter"], job["end"]) == ("cancel", "ana@here", {"queue": "mail"}, None)
+    assert (ended(peer)["done"], peer.state(task_id(0)), peer.state(task_id(5))) == (5, "cancelled", "pending")
+    assert peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}).job == ended(peer)
+
+
+def test_a_retry_as_old_clients_ask_for_it_is_the_same_job(world: World) -> None:
+    peer = world.connect()
+    peer.submit(task(1))
+    peer.call(m.CancelTask, [task_id(1)], 0)
+    assert peer.call(m.RetryTasks, JOB, None, {"state": "cancelled"}).job == [JOB, 0, 0, 0, False]
+    job = ended(peer)
+    assert (job["verb"], job["done"], bool(job["by"])) == ("retry", 1, True)
+    assert peer.call(m.RetryTasks, JOB, None, {"state": "cancelled"}).job == [JOB, 0, 1, 1, True]
+
+
+def test_nothing_new_enters_the_log_of_an_upgraded_cluster_by_a_retry(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = world.connect()
+    monkeypatch.setattr(Machine, "format", 2)
+    assert peer.call(m.BeginJob, JOB, "purge", {}).job == {
+        "operation": JOB, "verb": "purge", "done": 0, "matched": 0, "end": None,
+    }  # fmt: skip
+    assert ended(peer)["end"] == "finished"
+
+
+def test_a_job_is_stopped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = world.connect()
+    monkeypatch.setattr(world.broker.leadership.services[3], "run_once", lambda: None)
+    peer.submit(task(1))
+    peer.call(m.BeginJob, JOB, "cancel", {})
+    job = peer.call(m.StopJob, JOB, "ben").job
+    assert (job["end"], job["stopped_by"], job["done"]) == ("stopped", "ben", 0)
+    assert [one["operation"] for one in peer.call(m.Jobs).jobs] == [JOB]
+    with pytest.raises(NotFound):
+        peer.call(m.StopJob, b"x" * 16)
+
+
+def test_a_dry_run_touches_nothing_and_its_job_nothing_newer(world: World) -> None:
+    peer = world.connect()
+    peer.submit(*[task(n) for n in range(30)])
+    told = peer.call(m.DryRun, "cancel", {})
+    assert (told.count, told.is_whole, len(told.tasks), peer.state(task_id(1))) == (30, True, 20, "pending")
+    peer.submit(task(50))  # in the same millisecond
+    peer.call(m.BeginJob, JOB, "cancel", {}, as_of_ms=told.as_of_ms)
+    assert (ended(peer)["done"], peer.state(task_id(50))) == (30, "pending")
+    assert peer.call(m.DryRun, "cancel", {}, 5).count == 1
+
+
+def test_a_dry_run_says_what_a_cancel_would_undo(world: World) -> None:
+    peer = with_task(world)
+    session = peer.register(types=("work", Feature.STEPS))
+    (grant,) = peer.claim(session, 1)
+    peer.call(m.Remember, session, [[task_id(1), grant[3], n, b"", task(10 + n), False] for n in range(3)])
+    assert [peer.call(m.DryRun, verb, {}, undos=True).undos for verb in ("cancel", "retry")] == [3, 0]
+    assert peer.call(m.DryRun, "cancel", {}).undos == 0, "clients of 0.2.0 refuse a reply with more fields"
+
+
+def test_a_dry_run_of_very_many_says_at_least(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "DRY_RUN_MS", 0)
+    peer = world.connect()
+    peer.submit(*[task(n) for n in range(600)])
+    told = peer.call(m.DryRun, "cancel", {})
+    assert (told.count, told.is_whole) == (500, False)
+
+
+def test_what_makes_no_sense_is_refused(world: World) -> None:
+    peer = world.connect()
+    for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
+        with pytest.raises(InvalidRequest, match="retry, purge, cancel"):
+            peer.call(kind, *first, "drop", {})
+        with pytest.raises(InvalidState):
+            peer.call(kind, *first, "cancel", {"state": "dead"})
+
+
+def test_who_has_some_queues_has_the_jobs_of_those() -> None:
+    world = Guarded()
+    admin = world.come(ADMIN)
+    ana = world.come(make_key(admin, "ana", "submit", "read", "operate", queues=["mail.*"]))
+    for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
+        for wanted in ({}, {"queue": "secret"}):
+            with pytest.raises(PermissionDenied):
+                ana.call(kind, *first, "cancel", wanted)
+    admin.call(m.BeginJob, JOB, "cancel", {"queue": "secret"})
+    assert ana.call(m.BeginJob, b"a" * 16, "cancel", {"queue": "mail.a"}, by="somebody else").job["by"] == "ana"
+    assert [job["operation"] for job in ana.call(m.Jobs).jobs] == [b"a" * 16]
+    assert len(admin.call(m.Jobs).jobs) == 2
+    for kind in (m.Jobs, m.StopJob):
+        with pytest.raises(NotFound):
+            ana.call(kind, JOB)
+    assert admin.call(m.Audit).rows[0]["what"] == "tasks.cancel"
+
+
+def test_a_dry_run_omits_a_task_that_is_purged_while_it_counts(world, monkeypatch):
+    peer = world.connect()
+    monkeypatch.setattr("tq.statemachine.views.dry_run.ENDED_PAGE", 1)
+    ids = [task_id(n) for n in range(100)]
+    peer.submit(*[task(n) for n in range(100)])
+    peer.call(m.CancelTask, ids, 0)
+    rid = peer.ask(m.DryRun, "purge", {})
+    peer.call(m.PurgeTasks, JOB, ids[:1], None)
+    assert [row["id"] for row in peer.answer(rid).tasks] == ids[1 : limits.DRY_RUN_SHOWN]

@@ -1,0 +1,140 @@
+"""Notes: read and waited for on every node, written by the log, gone at their end."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.rig import Peer, World
+from tq.broker.handlers import key_values
+from tq.errors import Backpressure, InvalidRequest
+from tq.protocol import messages as m
+
+
+@pytest.fixture
+def peer() -> Peer:
+    return World().connect()
+
+
+def put(peer: Peer, key: str, value: str, ttl_ms: int = 60_000) -> list[int]:
+    return peer.call(m.ChangeNotes, [[0, key, value.encode(), ttl_ms]]).items
+
+
+def test_write_and_read(peer):
+    assert [put(peer, "a", "one"), put(peer, "a", "two")] == [[0], [1]]
+    assert peer.call(m.ReadNotes, ["a", "b"]).notes == [b"two", None]
+
+
+def test_who_waits_gets_what_is_written_later(peer):
+    put(peer, "a", "one")
+    seen = peer.call(m.ReadNotes, ["a"]).index
+    assert peer.call(m.ReadNotes, ["a"], 0, 10_000).notes == [b"one"], "it is there already"
+    rid = peer.ask(m.ReadNotes, ["b", "a"], seen, 10_000)
+    put(peer, "c", "other")
+    assert rid not in peer.answers
+    put(peer, "a", "two")
+    assert peer.answer(rid).notes == [None, b"two"]
+    assert len(peer.world.broker.dispatch.key_values) == 0
+
+
+def test_a_wait_ends_at_its_time_and_with_its_connection(peer):
+    rid = peer.ask(m.ReadNotes, ["a"], 0, 1_000)
+    peer.world.advance_ms(1_100)
+    assert peer.answer(rid).notes == [None]
+    peer.ask(m.ReadNotes, ["a", "a"], 0, 1_000)
+    peer.world.settle()
+    assert len(peer.world.broker.dispatch.key_values) == 1
+    peer.close()
+    peer.world.settle()
+    assert len(peer.world.broker.dispatch.key_values) == 0
+
+
+def test_they_go_at_their_end(peer):
+    put(peer, "a", "one", 1_000)
+    put(peer, "b", "one", 5_000)
+    peer.world.advance_ms(2_000)
+    assert peer.call(m.ReadNotes, ["a", "b"]).notes == [None, b"one"]
+
+
+def test_what_makes_no_sense_is_refused(peer):
+    with pytest.raises(InvalidRequest, match="items"):
+        peer.call(m.ChangeNotes, [[0, "a", "text", 1_000]])
+    with pytest.raises(InvalidRequest, match="keys"):
+        peer.call(m.ReadNotes, [])
+
+
+def test_a_higher_rank_stays_whoever_comes_last(peer):
+    """As the end of a task does, when its first run is still telling that it will be tried again."""
+
+    def put(value: bytes, rank: int | None) -> int:
+        return peer.call(m.ChangeNotes, [[0, "a", value, 60_000]], [rank]).items[0]
+
+    def value() -> bytes | None:
+        return peer.call(m.ReadNotes, ["a"]).notes[0]
+
+    assert [put(b"done", 5), put(b"trying again", 4)] == [0, 2]
+    assert value() == b"done"
+    peer.call(m.ChangeNotes, [[2, "a", None, 60_000]])
+    assert [put(b"trying again", 4), put(b"the same", 5), put(b"higher", 6)] == [2, 1, 1]
+    assert value() == b"higher"
+    assert [put(b"plain", None), put(b"low", 0)] == [1, 1], "what is set without a rank replaces all, and has none"
+    seen = peer.call(m.ReadNotes, ["a"]).index
+    put(b"high", 9)
+    rid = peer.ask(m.ReadNotes, ["a"], seen + 1, 10_000)
+    put(b"low", 0)
+    assert rid not in peer.answers, "nobody is told of what was not written"
+
+
+def test_only_what_is_set_has_a_rank(peer):
+    with pytest.raises(InvalidRequest, match="ranks"):
+        peer.call(m.ChangeNotes, [[0, "a", b"", 1_000]], [])
+    with pytest.raises(InvalidRequest, match="items"):
+        peer.call(m.ChangeNotes, [[1, "a", None, 1_000]], [1])
+
+
+def test_a_large_answer_is_read_in_pieces(peer, monkeypatch):
+    monkeypatch.setattr(key_values, "PIECE_BYTES", 1)
+    keys = [f"note-{n}" for n in range(50)]
+    for key in keys:
+        put(peer, key, key)
+    other = peer.world.connect()
+    rid, waiting = peer.ask(m.ReadNotes, keys), other.ask(m.Ping)
+    peer.serve()
+    other.serve()
+    other.connection.flush()
+    other.take()
+    assert (rid in peer.answers, waiting in other.answers) == (False, True)
+    assert peer.answer(rid).notes == [key.encode() for key in keys]
+
+
+def test_who_waits_for_many_is_counted_for_all_of_them(peer, monkeypatch):
+    monkeypatch.setattr(key_values, "KEYS_MAX", 15)
+    keys = [f"note-{n}" for n in range(10)]
+    first = peer.ask(m.ReadNotes, keys, 0, 1_000)
+    second = peer.ask(m.ReadNotes, keys, 0, 1_000)
+    assert isinstance(peer.error(second), Backpressure)
+    peer.world.advance_ms(1_100)
+    assert peer.answer(first).notes == [None] * 10
+    assert not peer.has(peer.ask(m.ReadNotes, keys, 0, 1_000))
+
+
+@pytest.mark.parametrize("newer", [None, "last"])
+def test_a_wait_checks_large_notes_in_pieces(peer, monkeypatch, newer):
+    names = [*(f"large-{n}" for n in range(10)), "last"]
+    for name in names:
+        put(peer, name, "x" * key_values.PIECE_BYTES)
+    seen = peer.call(m.ReadNotes, ["last"]).index
+    if newer:
+        put(peer, newer, "new")
+    requests = peer.world.broker.dispatch.key_values
+    answers, read = peer.world.broker.replica.sliced_answers, key_values.key_values.read
+    turns, run_once = [[]], answers.run_once
+    monkeypatch.setattr(key_values.key_values, "read", lambda txn, key: turns[-1].append(key) or read(txn, key))
+    monkeypatch.setattr(answers, "run_once", lambda: turns.append([]) or run_once())
+
+    rid = peer.ask(m.ReadNotes, names, seen, 10_000)
+    peer.world.settle()
+    assert 0 < max(map(len, turns)) < len(names) / 2
+    if newer:
+        assert peer.answer(rid).notes[-1] == b"new"
+    else:
+        assert ([key for turn in turns for key in turn], len(requests), rid in peer.answers) == (names, 1, False)

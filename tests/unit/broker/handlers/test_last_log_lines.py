@@ -1,0 +1,79 @@
+"""The log lines that a worker sends for an attempt whose end the broker records."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.rig import Peer, World, complete, task, task_id
+from tq.errors import TqError
+from tq.model.task_spec import Retry
+from tq.protocol import messages as m
+from tq.statemachine import key_values
+from tq.statemachine.views.last_log_lines import key_of
+
+ID = task_id(1)
+
+
+def running(**options: Any) -> tuple[World, Peer, bytes, list[Any]]:
+    world = World()
+    peer = world.connect()
+    peer.submit(task(1, retry=Retry(attempts_max=1), **options))
+    session = peer.register()
+    (grant,) = peer.claim(session, 1)
+    return world, peer, session, grant
+
+
+def traces(peer: Peer) -> list[str | None]:
+    """Return the traceback of the task's error, followed by that of each attempt."""
+    shown = peer.get(ID)
+    return [error and error[2] for error in (shown["error"], *(row["error"] for row in shown["history"]))]
+
+
+def test_a_timeout_shows_the_latest_lines_and_survives_a_restart() -> None:
+    world, peer, session, grant = running(timeout_ms=1_000)
+    peer.call(m.Progress, session, [], [[ID, grant[3], "early"]])
+    world.advance_ms(1_100)
+    assert traces(peer) == ["early", "early"]
+    peer.call(m.Progress, session, [], [[ID, grant[3], "late"], [ID, grant[3] + 1, "of no attempt"]])
+    world.lose_power()
+    world.start()
+    peer = world.connect()
+    assert traces(peer) == ["late", "late"]
+    assert peer.get(ID)["error"][0] == "TimedOut"
+
+
+def test_a_crash_shows_them_in_its_attempt() -> None:
+    world, peer, session, grant = running()
+    peer.call(m.Progress, session, [], [[ID, grant[3], "about to crash"]])
+    world.advance_ms(grant[4] + 5_000)
+    (attempt,) = world.connect().get(ID)["history"]
+    assert (attempt["outcome"], attempt["error"][2]) == ("crashed", "about to crash")
+
+
+def test_an_attempt_that_completes_after_all_shows_none() -> None:
+    _world, peer, session, grant = running(timeout_ms=1_000)
+    peer.call(m.Progress, session, [], [[ID, grant[3], "early"]])
+    peer.report(session, complete(grant))
+    assert traces(peer) == [None, None]
+
+
+def test_clients_cannot_read_them_as_a_note() -> None:
+    _world, peer, _session, grant = running()
+    with pytest.raises(TqError):
+        peer.call(m.ReadNotes, [key_of(ID, grant[3])])
+
+
+def test_a_purge_removes_the_lines_of_every_attempt() -> None:
+    world, peer, session, grant = running(timeout_ms=1_000)
+    for seq in (2, 3):
+        peer.call(m.Progress, session, [], [[ID, grant[3], "private"]])
+        world.advance_ms(1_100)
+        if seq == 2:
+            peer.call(m.RetryTasks, b"r" * 16, [ID])
+            (grant,) = peer.claim(session, seq)
+    assert traces(peer) == ["private"] * 3
+    peer.call(m.PurgeTasks, b"p" * 16, [ID])
+    world.settle()
+    assert key_values.next_end_ms(world.broker.replica.txn) is None

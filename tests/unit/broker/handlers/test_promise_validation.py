@@ -1,0 +1,76 @@
+"""An answer of another type than was asked for is refused, for the first one counts."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Literal
+from uuid import UUID
+
+import pytest
+
+from tests.unit.app import shapes
+from tests.unit.broker.rig import World
+from tq import App
+from tq.broker.handlers.promise_validation import bound_of
+from tq.errors import InvalidRequest
+from tq.model.enums import ANSWER_HEADER, Outcome, SettleOutcome
+from tq.model.task_spec import JSON, Spec, encode
+from tq.protocol import messages as m
+
+YES_NO = {"type": "boolean"}
+DELIVERY = {"type": "object", "properties": {"by": {"type": "string"}}, "required": ["by"]}
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "bound"),
+    [
+        (YES_NO, "yes", "true or false"),
+        (YES_NO, None, "true or false"),
+        ({"type": "integer"}, 7.5, "a whole number"),
+        ({"type": "string"}, 7, "a text, in quotes"),
+        (DELIVERY, "ana", "an object"),
+        (DELIVERY, {"of": "ana"}, "an object with by"),
+    ],
+)
+def test_what_does_not_fit_is_said(schema: Any, value: Any, bound: str) -> None:
+    assert bound_of(schema, value) == bound
+
+
+@pytest.mark.parametrize(
+    "schema", [None, 7, [], {}, {"type": 7}, {"type": ["a"]}, {"type": "date"}, {"anyOf": [YES_NO]}, {"type": "object", "required": 7}, {"type": "object", "required": [7, ["a"]]}]
+)  # fmt: skip
+def test_what_is_no_type_refuses_nothing(schema: Any) -> None:
+    assert bound_of(schema, {"of": "ana"}) is None
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (bool, True),
+        (int, True),
+        (float, 7),
+        (str | None, None),
+        (set[int], {1}),
+        (dict[int, str], {1: "a"}),
+        (Literal["a"], "a"),
+        (UUID, UUID(int=1)),
+        (shapes.Colour, shapes.Colour.RED),
+        (shapes.Level, shapes.Level.LOW),
+        (shapes.Node, shapes.Node(1, shapes.Node(2))),
+        (shapes.Page[int], shapes.Page(rows=[1])),
+    ],
+)
+def test_what_a_program_answers_fits(hint: Any, value: Any) -> None:
+    promise = App().promise("said", hint)
+    schema = dict(promise.question("key").spec().headers or {})[ANSWER_HEADER]
+    assert bound_of(json.loads(schema), json.loads(promise.encoded(value)[1])) is None
+
+
+def test_the_question_is_open_after_a_slip() -> None:
+    peer = World().connect()
+    asked = encode(Spec(b"a" * 16, "allowed", b"", promise=True, headers=((ANSWER_HEADER, json.dumps(YES_NO)),)))
+    peer.submit(asked)
+    for promise in (b"a" * 16, asked):
+        with pytest.raises(InvalidRequest, match="the answer is 'yes': must be true or false"):
+            peer.call(m.Settle, promise, [int(Outcome.COMPLETE), [JSON, b'"yes"']])
+    assert peer.call(m.Settle, b"a" * 16, [int(Outcome.COMPLETE), [JSON, b"true"]]).outcome == SettleOutcome.APPLIED

@@ -1,0 +1,128 @@
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import structlog
+
+from tests.unit.broker.rig import World, task, task_id
+from tq import limits
+from tq.broker.leader.name_admission import NewNames
+from tq.broker.leader.services import interning_gc
+from tq.broker.leader.services.interning_gc import REFUSED_MS, REST_MS, ForgetNames
+from tq.errors import Backpressure, Unsupported
+from tq.protocol import messages as m
+from tq.sim.clock import VirtualClock
+from tq.statemachine.commands import NamesForget
+
+
+class Rig:
+    """A machine with names, and a log that answers when it is told to."""
+
+    def __init__(self) -> None:
+        self.clock = VirtualClock()
+        self.names = {"queues": 0, "types": 3}
+        self.is_sweeping = False
+        self.is_full = False
+        self.under_way: list[Any] = []
+        self.proposed = 0
+        self.wanted = NewNames(lambda: self, self.clock, self._propose)
+        self.service = ForgetNames(lambda: self, self.clock, self._propose, structlog.get_logger(), self.wanted)
+
+    def _propose(self, command, operations, size, done):
+        if self.is_full:
+            raise Backpressure("full")
+        assert isinstance(command, NamesForget)
+        assert command.limit <= operations <= limits.ENTRY_OPERATIONS_MAX
+        self.proposed += 1
+        self.under_way.append(done)
+
+    def answer(self, answer: object) -> None:
+        self.under_way.pop()(answer, 1)
+
+    def looks(self, by_ms: int) -> int:
+        """How often it proposed at a look after this time."""
+        before = self.proposed
+        self.clock.advance_ms(by_ms)
+        self.service.run_once()
+        return self.proposed - before
+
+
+@pytest.fixture
+def rig() -> Rig:
+    return Rig()
+
+
+def test_it_begins_when_half_of_the_room_is_used_up(rig):
+    rig.names["queues"] = limits.NAMES_MAX // 2 - 1
+    assert rig.looks(50) == 0
+    rig.names["queues"] += 1
+    assert rig.looks(50) == 1
+    assert rig.looks(50) == 0, "one at a time"
+    rig.answer(False)
+    assert rig.proposed == 2, "and the next slice at once"
+    rig.clock.advance_ms(1_950)  # and 50 before
+    rig.names["queues"] = 100
+    rig.answer(True)
+    rig.names["queues"] = limits.NAMES_MAX // 2
+    assert rig.looks(50) == 0
+    rig.names["queues"] += 50
+    assert rig.looks(39_900) == 0, "it rests twenty times as long as it took"
+    assert rig.looks(50) == 1
+
+
+def test_what_another_leader_began_is_finished(rig):
+    rig.is_sweeping = True
+    assert rig.looks(50) == 1
+
+
+def test_with_older_nodes_it_stays_quiet(rig):
+    rig.names["types"] = limits.NAMES_MAX
+    assert rig.looks(50) == 1
+    rig.answer(Unsupported("upgrade n2"))
+    assert rig.looks(REFUSED_MS - 1) == 0
+    assert rig.looks(1) == 1
+
+
+def test_an_overloaded_broker_is_asked_again_at_the_next_look(rig):
+    rig.names["types"] = limits.NAMES_MAX
+    rig.is_full = True
+    assert rig.looks(50) == 0
+    rig.is_full = False
+    assert rig.looks(50) == 1
+
+
+def test_where_all_names_are_in_use_it_is_looked_again_from_time_to_time(rig):
+    rig.names["types"] = limits.NAMES_MAX
+    assert rig.looks(50) == 1
+    rig.answer(True)
+    assert rig.looks(REST_MS - 1) == 0
+    assert rig.looks(1) == 1
+
+
+def test_it_warns_once_while_names_are_scarce(rig):
+    def warnings() -> int:
+        with structlog.testing.capture_logs() as logs:
+            rig.looks(REFUSED_MS)
+            if rig.under_way:
+                rig.answer(True)
+        return len(logs)
+
+    scarce = limits.NAMES_MAX * 4 // 5
+    seen = []
+    for rig.names["queues"] in (scarce - 1, scarce, scarce + 1, 10, scarce):
+        seen.append(warnings())
+    assert seen == [0, 1, 0, 0, 1]
+
+
+def test_queues_may_come_and_go_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "NAMES_MAX", 8)
+    monkeypatch.setattr(interning_gc, "REST_MS", 50)
+    world = World()
+    peer = world.connect()
+    for n in range(40):
+        assert peer.submit(task(n, queue=f"queue-{n}")).items == [0]
+        peer.call(m.CancelTask, [task_id(n)], 0)
+        peer.call(m.PurgeTasks, b"operation%07d" % n, [task_id(n)])
+        world.advance_ms(100)
+    assert world.broker.replica.applier.machine.names["queues"] <= 8

@@ -1,0 +1,39 @@
+"""What many tasks wait for is told to them in slices, also by the next leader."""
+
+from __future__ import annotations
+
+from tests.unit.broker.rig import World, complete, task, task_id
+from tq.model import task_spec
+from tq.protocol import messages as m
+from tq.statemachine.views import queries
+
+CHILDREN = 2_500
+
+
+def child(number: int, parent: int) -> bytes:
+    return task_spec.encode(
+        task_spec.Spec(task_id(number), "work", b"", depends_on=((task_id(parent), task_spec.ON_SUCCESS),))
+    )
+
+
+def states(peer) -> tuple[int, int]:
+    """Waiting, pending."""
+    (queue,) = peer.call(m.Queues).queues
+    return queue["waiting"], sum(queue["pending"].values())
+
+
+def test_the_children_of_one_task_are_released_in_slices_over_a_restart() -> None:
+    world = World()
+    peer = world.connect()
+    peer.submit(task(0))
+    for start in range(1, CHILDREN, 500):
+        peer.submit(*[child(number, 0) for number in range(start, start + 500)])
+    session = peer.register()
+    (grant,) = peer.claim(session, 1, 1)
+    peer.report(session, complete(grant))
+    world.lose_power()
+    world.start()
+    world.advance_ms(1_000)
+    peer = world.connect()
+    assert states(peer) == (0, CHILDREN)
+    assert not queries.has_news(world.broker.replica.applier.txn)

@@ -1,0 +1,320 @@
+"""Schedules run by a real broker on a simulated clock: each time once, and what is late as its plan says."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+import pytest
+import structlog
+
+from tests.unit.broker.cost import steps
+from tests.unit.broker.rig import SESSION, Peer, World, blank, complete, task_id
+from tq import limits
+from tq.auth.permissions import Permission, Queues
+from tq.broker.handlers import reads
+from tq.broker.leader.services.tick_crons import LATE_SLICE, decide
+from tq.errors import Conflict, InvalidRequest, NotFound, PayloadTooLarge, PermissionDenied, Unsupported, from_wire
+from tq.protocol import messages as m
+from tq.statemachine.commands import CronMove, CronTick
+from tq.statemachine.schedules.crons import Cron
+from tq.statemachine.schedules.schedule_spec import Plan
+
+MINUTE_MS = 60_000
+HOUR_MS = 60 * MINUTE_MS
+ID = task_id(9)
+
+
+def cron(expression: str = "* * * * *", next_ms: int | None = 0, **more: Any) -> Cron:
+    return Cron("c", Plan(expression, blank(), **more), 5, next_ms, True, "ana", True, 0, 0)
+
+
+# ---- what is proposed ----------------------------------------------------------------------------------
+
+
+def test_a_time_that_has_come_runs_and_names_the_next() -> None:
+    assert decide(cron(), 20, ID) == CronTick("c", 5, 0, MINUTE_MS, ID)
+    assert decide(cron(end_ms=MINUTE_MS - 1), 20, ID) == CronTick("c", 5, 0, None, ID)
+
+
+def test_a_new_plan_is_aimed_first() -> None:
+    new = attrs.evolve(cron("0 3 * * *"), is_aimed=False, next_ms=20)
+    assert decide(new, 4 * HOUR_MS, ID) == CronMove("c", 5, 20, 3 * HOUR_MS, 0)
+
+
+def missed(one: Cron, now_ms: int) -> tuple[list[int], int]:
+    """The times that are run now, one proposal after the other, and how many were left out."""
+    ran, left_out = [], 0
+    while one.next_ms is not None and one.next_ms <= now_ms:
+        command = decide(one, now_ms, ID)
+        if isinstance(command, CronTick):
+            ran.append(command.time)
+        else:
+            left_out += command.missed
+        one = attrs.evolve(one, next_ms=command.next)
+    return ran, left_out
+
+
+def test_of_what_was_missed_the_last_is_made_up_for() -> None:
+    hourly = cron("0 * * * *")
+    assert missed(hourly, 5 * HOUR_MS + 30 * MINUTE_MS) == ([5 * HOUR_MS], 5)
+    assert missed(hourly, 5 * HOUR_MS + 20) == ([5 * HOUR_MS], 5)  # that one is not late
+    assert missed(
+        attrs.evolve(hourly, plan=attrs.evolve(hourly.plan, misfire="skip")), 5 * HOUR_MS + 30 * MINUTE_MS
+    ) == ([], 6)
+
+
+def test_what_is_late_within_its_grace_was_not_missed() -> None:
+    assert missed(cron("*/20 * * * * *", misfire="skip"), MINUTE_MS) == ([0, 20_000, 40_000, MINUTE_MS], 0)
+    assert missed(cron(misfire="skip", grace_ms=HOUR_MS), 2 * MINUTE_MS) == ([0, MINUTE_MS, 2 * MINUTE_MS], 0)
+
+
+@pytest.mark.parametrize("expression", ["@every 1s", "* * * * * *"])
+def test_all_is_bounded(expression: str) -> None:
+    every_second = cron(expression, misfire="all", grace_ms=0)
+    assert missed(every_second, 50_500) == ([n * 1_000 for n in range(51)], 0)
+    count = 2 * LATE_SLICE + 7
+    ran, left_out = missed(every_second, count * 1_000 + 500)
+    assert len(ran) == limits.CRON_MISSED_MAX
+    assert len(ran) + left_out == count + 1
+    assert ran[-1] == count * 1_000
+
+
+def test_a_long_grace_is_bounded_too() -> None:
+    for misfire in ("once", "skip", "all"):
+        ran, left_out = missed(cron("@every 1s", misfire=misfire, grace_ms=HOUR_MS), 1_000_000)
+        assert (len(ran), ran[-1], left_out) == (limits.CRON_MISSED_MAX, 1_000_000, 901)
+
+
+def test_a_month_of_seconds_is_passed_over_at_once() -> None:
+    month_ms = 30 * 24 * HOUR_MS
+    every_second = cron("@every 1s", misfire="skip", grace_ms=0)
+    first = decide(every_second, month_ms, ID)
+    assert first == CronMove("c", 5, 0, month_ms - LATE_SLICE * 1_000, month_ms // 1_000 - LATE_SLICE)
+    assert missed(every_second, month_ms) == ([month_ms], month_ms // 1_000)
+    ended = attrs.evolve(every_second, plan=attrs.evolve(every_second.plan, end_ms=HOUR_MS))
+    assert missed(ended, month_ms) == ([], HOUR_MS // 1_000 + 1)
+
+
+# ---- a whole broker ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def set_cron(peer: Peer, name: str = "nightly", expression: str = "@every 10s", **more: Any) -> dict[str, Any]:
+    plan = {"expression": expression, "task": blank()} | more
+    reply: m.SetCronReply = peer.call(m.SetCron, new_operation(peer), name, "set", {"plan": plan, "by": "ana"})
+    assert reply.cron is not None
+    return reply.cron
+
+
+def new_operation(peer: Peer) -> bytes:
+    return peer.world.random.bytes(16)
+
+
+def shown(peer: Peer, name: str = "nightly") -> dict[str, Any]:
+    (row,) = peer.call(m.Crons, name).crons
+    return dict(row)
+
+
+def runs(peer: Peer) -> list[int]:
+    """For which times there are tasks, the first one first."""
+    tasks = peer.call(m.ListTasks, {}, 100, None, 0, False, True).tasks
+    return [int(peer.get(task["id"], parts=1)["headers"]["tq-scheduled-at"]) for task in tasks]
+
+
+def test_a_schedule_runs_by_log_time(world: World) -> None:
+    peer = world.connect()
+    now_ms = world.broker.replica.log_time.now_ms()
+    first_ms = now_ms - now_ms % 10_000 + 10_000
+    assert set_cron(peer, overlap="allow")["next"][:2] == [first_ms, first_ms + 10_000]
+    world.advance_ms(35_000)
+    assert runs(peer) == [first_ms + n * 10_000 for n in range(len(runs(peer)))]
+    assert len(runs(peer)) in (3, 4)
+    found = shown(peer)
+    assert found["runs"] == len(runs(peer))
+    assert found["last_state"] == "pending"
+    assert found["next"][0] == found["next_ms"] == found["last_ms"] + 10_000
+
+
+def test_what_a_run_is_for_reaches_its_worker(world: World) -> None:
+    peer = world.connect()
+    set_cron(peer, expression="@every 2s")
+    session = peer.register()
+    rid = peer.ask_claim(session, 1, wait_ms=20_000)
+    world.advance_ms(2_100)
+    (grant,) = peer.answer(rid).grants
+    peer.report(session, complete(grant))
+    assert shown(peer)["last_state"] == "completed"
+
+
+def test_each_time_runs_once_over_restarts_and_clocks_that_are_set_back(world: World) -> None:
+    peer = world.connect()
+    set_cron(peer, overlap="allow")
+    for n in range(6):
+        world.advance_ms(17_000)
+        if n % 2:
+            world.clock.jump_wall_ms(-15_000)
+        world.restart()
+    peer = world.connect()
+    found = runs(peer)
+    assert len(found) >= 4
+    assert found == sorted(set(found))
+
+
+def test_an_outage_is_told_once(world: World) -> None:
+    peer = world.connect()
+    set_cron(peer, expression="* * * * * *")
+    world.advance_ms(2_000)
+    session = peer.register()
+    (grant,) = peer.claim(session, 1)
+    peer.report(session, complete(grant))
+    ran = shown(peer)["runs"]
+    with structlog.testing.capture_logs() as logs:
+        world.pause_ms(HOUR_MS)
+        world.advance_ms(2_000)
+    (told,) = [line for line in logs if line.get("name") == "nightly"]
+    assert 3_500 < told["missed"] == shown(peer)["missed"] < 3_600
+    assert shown(peer)["runs"] == ran + 1
+
+
+def test_a_schedule_is_paused_resumed_run_and_removed(world: World) -> None:
+    peer = world.connect()
+    set_cron(peer)
+
+    def change(what: str, **asked: Any) -> Any:
+        return peer.call(m.SetCron, new_operation(peer), "nightly", what, {**asked, "by": "ben"}).cron
+
+    paused = change("pause", reason="holidays")
+    assert (paused["paused"]["by"], paused["paused"]["reason"], paused["next"]) == ("ben", "holidays", [])
+    world.advance_ms(60_000)
+    assert runs(peer) == []
+    assert change("resume")["paused"] is None
+    assert runs(peer) == []
+    ran = change("run")
+    assert (ran["runs"], ran["last_state"]) == (1, "pending")
+    assert change("remove") is None
+    with pytest.raises(NotFound, match="no schedule 'nightly'"):
+        change("run")
+    assert peer.call(m.Crons).crons == []
+
+
+def test_what_is_wrong_is_said_before_it_is_logged(world: World) -> None:
+    peer = world.connect()
+    index = world.broker.applied_index
+    for error, more in (
+        (InvalidRequest, {"expression": "61 * * * *"}),
+        (InvalidRequest, {"zone": "Europe/Nowhere"}),
+        (InvalidRequest, {"overlap": "maybe"}),
+        (PayloadTooLarge, {"task": blank(payload=bytes(70_000))}),
+        (Unsupported, {"colour": "red"}),
+        (InvalidRequest, {"task": blank(debounce=("k", 1_000, 0)), "jitter_ms": 1_000}),
+        (InvalidRequest, {"task": blank(debounce=("k", 1_000, 0)), "overlap": "queue"}),
+    ):
+        with pytest.raises(error):
+            set_cron(peer, **more)
+    with pytest.raises(Unsupported):
+        peer.call(m.SetCron, new_operation(peer), "nightly", "dance")
+    assert world.broker.applied_index == index
+
+
+def test_apps_declare_theirs_and_one_that_is_wrong_costs_itself(world: World) -> None:
+    peer = world.connect()
+    peer.call(m.RegisterWorker, SESSION, "w", ["work"], ["default"])
+    good, bad = {"expression": "@hourly", "task": blank()}, {"expression": "@never", "task": blank()}
+    items = peer.call(m.DeclareCrons, SESSION, [["a", bad], ["b", good], ["c", {"task": 5}], ["d", good]]).items
+    assert [None if item is None else type(from_wire(item)) for item in items] == [
+        InvalidRequest,
+        None,
+        InvalidRequest,
+        None,
+    ]
+    assert [(row["name"], row["by"], row["by_hand"]) for row in peer.call(m.Crons).crons] == [
+        ("b", "w", False),
+        ("d", "w", False),
+    ]
+
+
+def test_a_key_sees_the_schedules_of_its_queues(world: World) -> None:
+    peer, narrow = world.connect(), world.connect()
+    set_cron(peer, "all")
+    set_cron(peer, "mail", task=blank(queue="mail"))
+    old = narrow.connection.principal
+    narrow.connection.principal = attrs.evolve(
+        old, key="k" * 12, permissions=Permission.OPERATE | Permission.READ, queues=Queues(("mail",))
+    )
+    assert [row["name"] for row in narrow.call(m.Crons).crons] == ["mail"]
+    with pytest.raises(PermissionDenied, match="mail, not default"):
+        set_cron(narrow, "mail")
+    with pytest.raises(Conflict):
+        set_cron(narrow, "all", task=blank(queue="mail"))
+    with pytest.raises(NotFound):
+        narrow.call(m.SetCron, new_operation(peer), "all", "remove")
+
+
+def names(reply):
+    return [row["name"] for row in reply.crons]
+
+
+def with_many(count):
+    peer = World().connect()
+    plan = {"expression": "0 3 * * *", "task": blank()}
+    session = peer.register()
+    peer.call(m.DeclareCrons, session, [[f"cron-{n:03}", plan] for n in range(count)])
+    return peer
+
+
+def test_pages_by_name():
+    peer = with_many(120)
+    first = peer.call(m.Crons, None, 0, 50)
+    assert (names(first), first.next) == ([f"cron-{n:03}" for n in range(50)], "cron-049")
+    second = peer.call(m.Crons, None, 0, 100, first.next)
+    assert (names(second), second.next) == ([f"cron-{n:03}" for n in range(50, 120)], None)
+    assert names(peer.call(m.Crons, None, 0, 5, "cron-1")) == [f"cron-{n}" for n in range(100, 105)]
+    assert peer.call(m.Crons, None, 0, 5, "d").crons == []
+    assert len(peer.call(m.Crons).crons) == 120
+
+
+def test_a_page_has_what_came_and_went():
+    peer = with_many(3)
+    assert len(peer.call(m.Crons, None, 0, 50).crons) == 3
+    peer.call(m.SetCron, b"a" * 16, "cron-001", "remove")
+    peer.call(m.SetCron, b"b" * 16, "a new one", "set", {"plan": {"expression": "0 3 * * *", "task": blank()}})
+    assert names(peer.call(m.Crons, None, 0, 50)) == ["a new one", "cron-000", "cron-002"]
+
+
+def test_a_page_costs_a_page():
+    """However many schedules there are."""
+    costs = []
+    for count in (60, 600):
+        peer = with_many(count)
+        peer.call(m.Crons, None, 0, 50)
+        rid = peer.ask(m.Crons, None, 0, 50)
+        costs.append(steps(peer.world.settle))
+        assert peer.has(rid)
+    assert costs[1] < 1.1 * costs[0]
+
+
+def test_a_page_for_who_sees_few_of_them_is_short_and_goes_on(monkeypatch):
+    monkeypatch.setattr(reads, "CRONS_LOOKED", 10)
+    peer = with_many(25)
+    peer.connection.principal = attrs.evolve(peer.connection.principal, queues=Queues(("other",)))
+    first = peer.call(m.Crons, None, 0, 50)
+    assert (first.crons, first.next) == ([], "cron-009")
+
+
+def test_who_declares_many_holds_up_nobody():
+    peer = with_many(0)
+    other, plan = peer.world.connect(), {"expression": "0 3 * * *", "task": blank()}
+    rid = peer.ask(m.DeclareCrons, peer.register(), [[f"cron-{n}", plan] for n in range(200)])
+    waiting = other.ask(m.Ping)
+    peer.serve()
+    other.serve()
+    other.connection.flush()
+    other.take()
+    assert waiting in other.answers
+    assert peer.world.broker.leadership.proposer.is_idle, "it is still being judged"
+    assert peer.answer(rid).items == [None] * 200

@@ -1,0 +1,70 @@
+"""Limits as workers feel them: they sleep while one holds, wake when it opens, and nothing is written meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.leader.test_claims import crowd, fed
+from tests.unit.broker.rig import World, complete, id_of, task, task_id
+from tq.protocol import messages as m
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def limit(peer, **changes):
+    peer.call(m.SetQueue, b"operation-limits", "default", changes, "ana")
+
+
+@pytest.mark.parametrize("is_of_queue", [True, False])
+def test_as_many_workers_wake_as_may_start(world, is_of_queue):
+    peer = world.connect()
+    if is_of_queue:
+        limit(peer, concurrency=2)
+    more = {} if is_of_queue else {"concurrency_key": ("k", 2)}
+    members = crowd(world, 4)
+    peer.submit(*[task(n, **more) for n in range(1, 6)])
+    world.settle()
+    first, second = fed(members)
+    index = world.broker.replica.applier.applied_index
+    world.advance_ms(1_000)
+    assert world.broker.replica.applier.applied_index == index, "something was written while the limit holds"
+    worker, session, rid = members[first]
+    worker.report(session, complete(worker.answer(rid).grants[0]))
+    world.settle()
+    assert len(fed(members)) == 3
+    assert second in fed(members)
+
+
+@pytest.mark.parametrize("is_of_queue", [True, False])
+def test_a_rate_wakes_workers_by_time(world, is_of_queue):
+    peer = world.connect()
+    if is_of_queue:
+        limit(peer, rate="1/s")
+    more = {} if is_of_queue else {"rate_key": ("k", "1/s")}
+    members = crowd(world, 3)
+    peer.submit(*[task(n, **more) for n in range(1, 4)])
+    world.settle()
+    assert len(fed(members)) == 1
+    world.advance_ms(900)
+    assert len(fed(members)) == 1
+    world.advance_ms(200)
+    assert len(fed(members)) == 2
+    world.advance_ms(1_000)
+    assert len(fed(members)) == 3
+
+
+def test_a_worker_that_dies_frees_its_slots(world):
+    peer = world.connect()
+    peer.submit(task(1, concurrency_key=("k", 1)), task(2, concurrency_key=("k", 1)))
+    lost, other = world.connect(), world.connect()
+    (grant,) = lost.claim(lost.register(), 1, n=5)
+    assert id_of(grant) == task_id(1)
+    session = other.register(2)
+    assert other.claim(session, 1, n=5) == []
+    for _ in range(12):
+        world.advance_ms(500)
+        other.beat(session)
+    assert len(other.claim(session, 2, n=5)) == 1

@@ -1,0 +1,72 @@
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.unit.broker.leader.test_disk_watch import Use
+from tq.broker.leader.disk_watch import TIGHT_BYTES, DiskReserve, DiskWatch
+from tq.limits import MIB
+from tq.sim.clock import VirtualClock
+from tq.system import LOCK_NAME, RealDisk
+
+MARK = 4 * MIB
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> RealDisk:
+    disk = RealDisk(str(tmp_path / "data"))
+    disk.lock()
+    return disk
+
+
+def taken(disk: RealDisk) -> int:
+    return os.stat(disk.real_path(LOCK_NAME)).st_blocks * 512
+
+
+def test_room_is_held_back_until_the_disk_is_full(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+    free = 2 * MARK + TIGHT_BYTES
+    monkeypatch.setattr(disk, "free_bytes", lambda: free)
+    clock = VirtualClock()
+    watch = DiskWatch(disk, clock, MARK, Use())
+    assert taken(disk) == 0
+    watch.hold_back(DiskReserve(disk))
+    assert taken(disk) == MARK // 2
+
+    def look(free_: int) -> int:
+        nonlocal free
+        free = free_
+        clock.advance_ms(1_000)
+        watch.run_once()
+        return taken(disk)
+
+    assert look(MARK // 2) == MARK // 2
+    assert look(MARK // 2 - 1) == 0
+    assert look(2 * MARK + TIGHT_BYTES - 1) == 0, "not before there is plenty"
+    assert look(2 * MARK + TIGHT_BYTES) == MARK // 2
+    disk.unlock()
+    disk.lock()
+    free = 0
+    DiskWatch(disk, clock, MARK, Use()).hold_back(DiskReserve(disk))
+    assert taken(disk) == 0, "what an earlier process held back is given up at the start"
+
+
+def test_without_a_watermark_nothing_is_held_back(disk: RealDisk) -> None:
+    DiskWatch(disk, VirtualClock(), 0, Use()).hold_back(DiskReserve(disk))
+    assert taken(disk) == 0
+
+
+def test_a_file_system_that_cannot_hold_room_is_asked_once(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    def refuse(*_args: object) -> None:
+        asked.append(1)
+        raise OSError(errno.EOPNOTSUPP, "not supported")
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    disk_reserve = DiskReserve(disk)
+    for _ in range(3):
+        disk_reserve.look(1 << 40, MIB, is_tight=False)
+    assert (len(asked), taken(disk)) == (1, 0)

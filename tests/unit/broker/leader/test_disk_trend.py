@@ -1,0 +1,35 @@
+"""When a disk will be full."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.broker.leader.disk_watch import NOTE_MS, NOTES_MIN, DiskTrend
+
+GIB = 1 << 30
+DAY_MS = 86_400_000
+
+
+def noted(free_bytes, count=NOTES_MIN):
+    trend = DiskTrend()
+    for number in range(count):
+        trend.note(number * NOTE_MS, free_bytes(number * NOTE_MS))
+        trend.note(number * NOTE_MS + 1, 0)  # asked again at once: it has been noted
+    return trend
+
+
+def test_it_says_when_at_the_same_speed():
+    trend = noted(lambda ms: 40 * GIB - GIB * ms // DAY_MS)
+    assert trend.full_in_ms(0) == pytest.approx(40 * DAY_MS, rel=0.001)
+    assert trend.full_in_ms(10 * DAY_MS) == pytest.approx(30 * DAY_MS, rel=0.001)
+    assert trend.full_in_ms(50 * DAY_MS) == 0
+
+
+def test_it_says_nothing_of_a_disk_that_does_not_fill_up():
+    assert noted(lambda ms: 40 * GIB).full_in_ms(0) is None
+    assert noted(lambda ms: 40 * GIB + ms).full_in_ms(0) is None
+    assert noted(lambda ms: 400 * GIB - GIB * ms // DAY_MS).full_in_ms(0) is None, "in more than a year"
+
+
+def test_it_says_nothing_after_a_start():
+    assert noted(lambda ms: 40 * GIB - 100 * ms, NOTES_MIN - 1).full_in_ms(0) is None

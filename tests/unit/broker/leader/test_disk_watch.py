@@ -1,0 +1,274 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
+from tests.unit.broker.rig import World, complete, task, task_id, with_limits
+from tq.broker.leader.disk_watch import COPIES, LOOK_MS, TIGHT_BYTES, DiskWatch
+from tq.errors import DiskFull
+from tq.limits import MIB
+from tq.protocol import messages as m
+from tq.sim.clock import VirtualClock
+from tq.sim.disk import SimDisk
+from tq.statemachine.commands import Purge, Report, Submit
+
+
+class Use:
+    def __init__(self, reusable=0, log=0, coming=0, dirty=0):
+        self.reusable_bytes, self.log_bytes, self.coming, self.dirty_bytes = reusable, log, coming, dirty
+
+    def coming_bytes(self, taken_bytes):
+        return self.coming
+
+
+def look(watch, clock, disk, free):
+    disk.fill_after(free)
+    clock.advance_ms(LOOK_MS)
+    watch.run_once()
+    return watch.is_low
+
+
+def test_the_watermark_and_its_way_back():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use())
+    assert not watch.is_low
+    assert not look(watch, clock, disk, 1_000)
+    assert look(watch, clock, disk, 999)
+    assert watch.free_bytes == 999
+    assert look(watch, clock, disk, 1_049), "it does not flutter at the mark"
+    assert not look(watch, clock, disk, 1_050)
+    assert not look(watch, clock, disk, 1_000)
+
+
+def test_a_node_that_starts_full_knows_it_at_once():
+    disk = SimDisk()
+    disk.fill_after(10)
+    assert DiskWatch(disk, VirtualClock(), 1_000, Use()).is_low
+
+
+def test_it_looks_once_a_second():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use())
+    disk.fill_after(0)
+    clock.advance_ms(LOOK_MS - 1)
+    watch.run_once()
+    assert not watch.is_low
+    clock.advance_ms(1)
+    watch.run_once()
+    assert watch.is_low
+
+
+def test_it_is_told_at_once_that_there_is_room_again():
+    disk = SimDisk()
+    disk.fill_after(0)
+    watch = DiskWatch(disk, VirtualClock(), 1_000, Use())
+    assert watch.is_low
+    disk.fill_after(2_000)
+    assert not watch.is_low
+
+
+def test_zero_is_no_watermark():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 0, Use())
+    assert not look(watch, clock, disk, 0)
+
+
+def test_what_the_store_does_not_use_counts_as_free():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use(reusable=300))
+    assert not look(watch, clock, disk, 700)
+    assert look(watch, clock, disk, 699)
+    assert watch.free_bytes == 699
+    assert not look(watch, clock, disk, 750)
+
+
+def test_the_log_that_can_be_cut_counts_as_free_and_what_is_on_its_way_does_not():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use(log=300, coming=40, dirty=20))
+    assert not look(watch, clock, disk, 800)
+    assert look(watch, clock, disk, 799)
+
+
+def test_the_log_keeps_as_much_as_is_free_above_the_mark():
+    """A member that lacks what was cut needs a copy of the state, and there may be no room for one."""
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use(log=300))
+    for free, kept in ((1_000 + TIGHT_BYTES, None), (999 + TIGHT_BYTES, TIGHT_BYTES - 1), (1_001, 1), (999, 0), (1, 0)):
+        look(watch, clock, disk, free)
+        assert watch.log_bytes_max == kept
+
+
+def test_the_log_needs_real_disk():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use(reusable=1 << 30))
+    assert not look(watch, clock, disk, 250)
+    assert look(watch, clock, disk, 249)
+    assert not look(watch, clock, disk, 250)
+
+
+def test_what_the_store_writes_goes_where_it_has_room():
+    clock, disk = VirtualClock(), SimDisk()
+    watch = DiskWatch(disk, clock, 1_000, Use(reusable=1_500, dirty=400))
+    assert not look(watch, clock, disk, 300)
+    watch = DiskWatch(disk, clock, 1_000, Use(reusable=100, dirty=400))
+    assert look(watch, clock, disk, 549)
+
+
+def test_a_burst_does_not_pass_the_mark_unseen():
+    """Nobody waits for the next second."""
+    clock, disk = VirtualClock(), SimDisk()
+    disk.fill_after(TIGHT_BYTES + 1_000)
+    watch = DiskWatch(disk, clock, 1_000, Use())
+    propose = watch.guard(lambda *_args: None, [], [])
+    disk.fill_after(999)
+    propose(Submit([], False), 1, TIGHT_BYTES // (2 * COPIES), None)
+    assert not watch.is_low, "that much was free above the mark"
+    propose(Submit([], False), 1, 1, None)
+    assert watch.is_low
+
+
+# ---- what is taken ------------------------------------------------------------------------------------
+
+
+def takes(watch, command, size, followers=(), reachable=()):
+    taken = []
+    try:
+        watch.guard(lambda *args: taken.append(args), followers, reachable)(command, 1, size, None)
+    except DiskFull:
+        return False
+    assert taken == [(command, 1, size, None)]
+    return True
+
+
+REPORT, SUBMIT, PURGE = Report(b"", [], 0), Submit([], False), Purge(b"", [])
+MARK = 64 * MIB
+
+
+def test_reports_never_get_at_the_reserve():
+    disk = SimDisk()
+    disk.fill_after(MARK - 1)
+    watch = DiskWatch(disk, VirtualClock(), MARK, Use())
+    taken = 0
+    while takes(watch, REPORT, 4 * MIB):
+        taken += 1
+        disk.fill_after(disk.free_bytes() - COPIES * 4 * MIB)
+    assert taken == 3
+    disk.fill_after(33 * MIB)
+    assert takes(watch, REPORT, MIB // 2)
+    assert not takes(watch, REPORT, MIB // 2 + 1)
+    disk.fill_after(32 * MIB)
+    assert takes(watch, REPORT, 1_024), "short ones always"
+    assert not takes(watch, REPORT, 1_025)
+    assert takes(watch, PURGE, 16_000), "and what makes room"
+    disk.fill_after(1 << 40)
+    assert takes(watch, REPORT, 10 * MIB)
+
+
+def test_nothing_is_taken_that_the_disk_itself_has_no_room_for():
+    """The store may be as empty as it likes: first it stands in the log."""
+    disk = SimDisk()
+    disk.fill_after(20 * MIB)
+    watch = DiskWatch(disk, VirtualClock(), MARK, Use(reusable=1 << 40))
+    assert not watch.is_low
+    for command in (SUBMIT, REPORT):
+        assert takes(watch, command, 10 * MIB)
+        assert not takes(watch, command, 10 * MIB + 1)
+
+
+@pytest.mark.parametrize(
+    ("low", "away", "takes_it"), [("", "", True), ("b", "", True), ("bc", "", False), ("b", "c", False)]
+)
+def test_a_report_must_have_room_at_a_majority(low, away, takes_it):
+    watch = DiskWatch(SimDisk(), VirtualClock(), MARK, Use())
+    for peer in low:
+        watch.reported(peer, True, 33 * MIB)
+    assert takes(watch, REPORT, MIB, "bc", set("bc") - set(away)) == takes_it
+    assert takes(watch, REPORT, MIB // 2, "bc", "bc")
+
+
+@pytest.mark.parametrize(
+    ("low", "away", "refuses"),
+    [
+        ("", "", False), ("b", "", False), ("bc", "", True), ("b", "c", True), ("", "b", False), ("", "bc", False),
+        ("b", "b", False),
+    ],
+)  # fmt: skip
+def test_too_few_followers_with_room(low, away, refuses):
+    watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
+    for peer in "bc":
+        watch.reported(peer, True)
+        watch.reported(peer, peer in low)
+    assert watch.are_followers_low("bc", set("bc") - set(away)) == refuses
+
+
+def test_a_leader_of_five_may_have_two_without_room():
+    watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
+    for peer in "bc":
+        watch.reported(peer, True)
+    assert not watch.are_followers_low("bcde", "bcde")
+    watch.reported("d", True)
+    assert watch.are_followers_low("bcde", "bcde")
+    watch.reported("d", False)
+    watch.reported("a node that left", True)
+    assert not watch.are_followers_low("bcde", "bcde")
+
+
+# ---- on a whole broker --------------------------------------------------------------------------------
+
+
+def test_below_the_mark_submissions_are_refused_and_work_goes_on():
+    world = World(settings=with_limits(disk_free_min_bytes=1_000_000))
+    peer = world.connect()
+    session = peer.register()
+    peer.submit(task(1), task(2))
+    (first,) = peer.claim(session, 1)
+    world.disk.fill_after(900_000)
+    world.advance_ms(1_100)
+    with pytest.raises(DiskFull) as refused:
+        peer.submit(task(3))
+    assert refused.value.retryable
+    assert refused.value.retry_after
+    assert peer.report(session, complete(first)) == [0]
+    (second,) = peer.claim(session, 2)
+    assert peer.report(session, complete(second)) == [0]
+    assert peer.state(task_id(1)) == "completed"
+    assert peer.call(m.PurgeTasks, b"o" * 16, [task_id(1)]).items == [[4, None]]
+    assert peer.call(m.CancelTask, [task_id(2)], 0).items[0][0] == 4
+    world.disk.fill_after(2_000_000)
+    world.advance_ms(1_100)
+    assert peer.submit(task(3)).items == [0]
+
+
+# ---- on a leader and its followers --------------------------------------------------------------------
+
+
+def test_a_leader_refuses_when_too_few_followers_have_room():
+    """Two full disks of three: the next entries would stop both nodes."""
+    brokers = Brokers(1)
+    for name in brokers.members:
+        brokers.start(name)
+    leader = brokers.elect()
+    followers = [member for name, member in brokers.members.items() if name != leader]
+    replies: list[m.Message] = []
+
+    def submit() -> m.Message:
+        had = len(replies)
+        brokers.peer(leader).ask(lambda rid: m.SubmitTask(rid, [task(had)], False), replies.append)
+        brokers.run_until(lambda: len(replies) > had, "an answer")
+        return replies[-1]
+
+    assert isinstance(submit(), m.SubmitReply)
+    for member in followers:
+        member.disk.fill_after(100 << 20)
+    pass_time(brokers, 7_000)
+    refused = submit()
+    assert isinstance(refused, m.ErrorReply)
+    assert refused.error[0] == DiskFull.code
+    followers[0].disk.fill_after(1 << 30)
+    pass_time(brokers, 7_000)
+    assert isinstance(submit(), m.SubmitReply), "with one of them it is a majority"
+
+
+def pass_time(brokers: Brokers, ms: int) -> None:
+    for _ in range(ms // STEP_MS):
+        brokers.step()

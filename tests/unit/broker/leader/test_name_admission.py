@@ -1,0 +1,93 @@
+"""New names where there is no room for them: they wait for those that nothing has any more."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.rig import Peer, World, task, task_id
+from tq import limits
+from tq.broker.leader import name_admission
+from tq.errors import Backpressure, InvalidRequest, from_wire
+from tq.model.enums import SubmitOutcome
+from tq.protocol import messages as m
+
+MOST = 10
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    """With MOST queues, each with a task."""
+    monkeypatch.setattr(limits, "NAMES_MAX", MOST)
+    world = World()
+    world.connect().submit(*[task(n, queue=f"queue-{n}") for n in range(MOST)])
+    world.advance_ms(60_000)  # a search has found that all are in use, and rests
+    return world
+
+
+def end(peer: Peer, *numbers: int) -> None:
+    ids = [task_id(n) for n in numbers]
+    peer.call(m.CancelTask, ids, 0)
+    peer.call(m.PurgeTasks, b"operation%07d" % numbers[0], ids)
+
+
+def test_names_that_nothing_has_are_given_back_first(world):
+    peer = world.connect()
+    end(peer, *range(4))
+    rids = [peer.ask(m.SubmitTask, [task(100 + n, queue=f"new-{n}")]) for n in range(4)]
+    world.advance_ms(500)
+    assert [peer.answer(rid).items for rid in rids] == [[0]] * 4
+    assert peer.call(m.SubmitTask, [task(200, queue="new-1")]).items == [0], "it is known"
+
+
+def test_settings_of_a_new_queue_wait_too(world):
+    peer = world.connect()
+    end(peer, 0)
+    rid = peer.ask(m.SetQueue, bytes(16), "new", {"concurrency": 5}, "ann")
+    world.advance_ms(500)
+    assert peer.answer(rid).settings["concurrency"] == 5
+
+
+def test_it_is_refused_only_when_a_search_has_found_none(world):
+    peer = world.connect()
+    rid = peer.ask(m.SubmitTask, [task(100, queue="new"), task(101, queue="queue-1")])
+    world.settle()
+    assert rid not in peer.answers
+    world.advance_ms(500)
+    refused, other = peer.answer(rid).items
+    assert (refused[0], other) == (SubmitOutcome.INVALID, 0)
+    error = from_wire(refused[3])
+    assert isinstance(error, InvalidRequest)
+    assert f"{MOST} names of queues" in error.message
+
+
+def test_others_do_not_wait_for_it(world):
+    peer, other = world.connect(), world.connect()
+    rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
+    assert other.submit(task(101, queue="queue-1")).items == [0]
+    assert rid not in peer.answers
+
+
+def test_too_many_that_wait_are_sent_back(world, monkeypatch):
+    monkeypatch.setattr(name_admission, "WAITING_MAX", 1)
+    peer = world.connect()
+    first = peer.ask(m.SubmitTask, [task(100, queue="new")])
+    second = peer.ask(m.SubmitTask, [task(101, queue="newer")])
+    assert isinstance(peer.error(second), Backpressure)
+    world.advance_ms(500)
+    assert first in peer.answers
+
+
+def test_who_waits_when_another_node_leads_is_told(world):
+    peer = world.connect()
+    rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
+    world.settle()
+    world.broker.on_role(False)
+    assert peer.has(rid)
+
+
+def test_who_has_waited_for_too_long_asks_again(world, monkeypatch):
+    peer = world.connect()
+    monkeypatch.setattr(world.broker.leadership.new_names, "search_ended", lambda **_more: None)
+    rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
+    world.advance_ms(name_admission.WAIT_MS + 100)
+    assert isinstance(peer.error(rid), Backpressure)

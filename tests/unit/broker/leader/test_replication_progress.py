@@ -1,0 +1,79 @@
+"""How far a node's copy is, and how long it still needs, by what it lacks from second to second."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+
+from tq.broker.leader.replication_progress import LOOK_MS, Copies
+from tq.sim.clock import VirtualClock
+
+MIB = 1 << 20
+
+
+@attrs.define
+class Leader:
+    """A log that grows, and what others lack of it. Entries are a MiB each."""
+
+    durable_index: int = 1
+    lacks: dict[str, int | None] = attrs.field(factory=dict)
+
+    @property
+    def journal(self) -> Leader:
+        return self
+
+    def bytes_behind(self, index: int) -> int:
+        return (self.durable_index - index) * MIB
+
+    def missing_bytes(self) -> dict[str, int | None]:
+        return self.lacks
+
+
+def told(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
+    """Of n4 after as many looks. grows: by so many MiB a second."""
+    clock, leader = VirtualClock(), Leader()
+    copies = Copies(leader, clock)  # type: ignore[arg-type]
+    for mib in lacks_mib:
+        leader.lacks = {"n4": None if mib is None else mib * MIB}
+        copies.run_once()
+        clock.advance_ms(LOOK_MS)
+        leader.durable_index += grows
+    return copies.by_node()["n4"]
+
+
+def test_how_much_has_come_and_when_the_rest_will_have() -> None:
+    assert told(*range(1000, 900, -10)) == {
+        "bytes": 90 * MIB, "of_bytes": 1000 * MIB, "bytes_per_s": 10 * MIB, "log_bytes_per_s": 0, "left_ms": 91_000, "is_slow": False,
+    }  # fmt: skip
+
+
+def test_what_the_log_grows_by_must_come_too() -> None:
+    found = told(*range(1000, 900, -10), grows=5)
+    assert (found["bytes_per_s"], found["log_bytes_per_s"], found["left_ms"]) == (15 * MIB, 5 * MIB, 91_000)
+    assert found["of_bytes"] - found["bytes"] == 910 * MIB
+    slow = told(*range(1000, 1100, 10), grows=15)
+    assert (slow["bytes_per_s"], slow["log_bytes_per_s"], slow["left_ms"]) == (5 * MIB, 15 * MIB, None)
+    assert not slow["is_slow"], "that may change"
+    assert told(*range(1000, 1310, 10), grows=15)["is_slow"]
+
+
+def test_nothing_is_said_of_speeds_too_early() -> None:
+    assert told(None)["of_bytes"] is None
+    assert told(None, None, 100, 90) == {
+        "bytes": 10 * MIB, "of_bytes": 100 * MIB, "bytes_per_s": None, "log_bytes_per_s": None, "left_ms": None, "is_slow": False,
+    }  # fmt: skip
+
+
+def test_it_begins_again_with_another_snapshot() -> None:
+    assert told(100, 50, 500, 490)["bytes"] == 10 * MIB
+
+
+def test_who_has_all_is_not_named() -> None:
+    clock, leader = VirtualClock(), Leader(lacks={"n4": 5})
+    copies = Copies(leader, clock)  # type: ignore[arg-type]
+    copies.run_once()
+    leader.lacks = {}
+    clock.advance_ms(LOOK_MS)
+    copies.run_once()
+    assert copies.by_node() == {}

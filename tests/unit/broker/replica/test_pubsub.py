@@ -1,0 +1,204 @@
+"""Words in passing: who hears what, what is kept between two questions, and for how long."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.broker.cost import steps
+from tests.unit.broker.rig import Peer, World
+from tq import limits
+from tq.broker.replica import pubsub
+from tq.errors import Backpressure
+from tq.protocol import messages as m
+
+EAR, OTHER = b"e" * 16, b"o" * 16
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def listen(peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes = EAR, topics=(("news", None),)) -> int:
+    return peer.ask(m.Hear, subscriber, [list(topic) for topic in topics], after, wait_ms)
+
+
+def heard(peer: Peer, rid: int) -> tuple[int, list[str]]:
+    reply = peer.answer(rid)
+    return reply.last, [data.decode() for _topic, _key, data in reply.words]
+
+
+def tell(peer: Peer, *words: str, topic: str = "news", key: str = "") -> int:
+    return peer.call(m.Tell, [[topic, key, word.encode()] for word in words]).reached
+
+
+def test_who_waits_hears_it_at_once(world):
+    peer, other = world.connect(), world.connect()
+    rid = listen(peer)
+    world.settle()
+    assert rid not in peer.answers
+    assert tell(other, "hello") == 1
+    assert heard(peer, rid) == (1, ["hello"])
+
+
+def test_nobody_listens(world):
+    assert tell(world.connect(), "hello") == 0
+    assert len(world.broker.dispatch.pubsub) == 0
+
+
+def test_what_came_between_two_questions_is_there_until_it_is_confirmed(world):
+    peer = world.connect()
+    assert heard(peer, listen(peer, wait_ms=0)) == (0, [])
+    tell(peer, "a", "b")
+    assert heard(peer, listen(peer)) == (2, ["a", "b"])
+    assert heard(peer, listen(peer)) == (2, ["a", "b"]), "its answer was lost"
+    tell(peer, "c")
+    assert heard(peer, listen(peer, after=2)) == (3, ["c"])
+
+
+def test_a_key_or_all_of_them(world):
+    peer = world.connect()
+    for subscriber, topics in ((EAR, [("reply", "me")]), (OTHER, [("reply", None), ("news", None)])):
+        peer.answer(listen(peer, wait_ms=0, subscriber=subscriber, topics=topics))
+    assert tell(peer, "for me", topic="reply", key="me") == 2
+    assert tell(peer, "for you", topic="reply", key="you") == 1
+    assert heard(peer, listen(peer, topics=[("reply", "me")])) == (1, ["for me"])
+    assert heard(peer, listen(peer, subscriber=OTHER, topics=[("reply", None), ("news", None)])) == (
+        2,
+        ["for me", "for you"],
+    )
+
+
+def test_topics_may_change(world):
+    peer = world.connect()
+    peer.answer(listen(peer, wait_ms=0))
+    tell(peer, "a")
+    assert heard(peer, listen(peer, topics=[("news", None), ("more", None)])) == (1, ["a"])
+    tell(peer, "b", topic="more")
+    assert heard(peer, listen(peer, after=1, topics=[("news", None), ("more", None)])) == (2, ["b"])
+
+
+def test_the_last_question_counts(world):
+    peer = world.connect()
+    first = listen(peer)
+    second = listen(peer)
+    assert heard(peer, first) == (0, [])
+    tell(peer, "a")
+    assert heard(peer, second) == (1, ["a"])
+
+
+def test_no_topics_end_it(world):
+    peer = world.connect()
+    waiting = listen(peer)
+    assert heard(peer, listen(peer, topics=[])) == (0, [])
+    assert heard(peer, waiting) == (0, [])
+    assert len(world.broker.dispatch.pubsub) == 0
+
+
+def test_who_does_not_ask_again_is_forgotten(world):
+    peer = world.connect()
+    rid = listen(peer, wait_ms=1_000)
+    world.advance_ms(1_100)
+    assert heard(peer, rid) == (0, [])
+    world.advance_ms(limits.EAR_KEEP_MS - 1_000)
+    assert len(world.broker.dispatch.pubsub) == 1
+    world.advance_ms(2_000)
+    assert len(world.broker.dispatch.pubsub) == 0
+
+
+def test_a_lost_connection_keeps_the_ear(world):
+    peer, other = world.connect(), world.connect()
+    listen(peer)
+    world.settle()
+    peer.close()
+    world.settle()
+    assert tell(other, "a") == 1
+    assert heard(other, listen(other)) == (1, ["a"])
+
+
+def test_who_does_not_fetch_loses_the_oldest(world):
+    peer = world.connect()
+    peer.answer(listen(peer, wait_ms=0))
+    large = "x" * (limits.WORD_BYTES_MAX - 1)
+    for last in "abc":
+        tell(peer, large + last)
+    last, words = heard(peer, listen(peer))
+    assert (last, [word[-1] for word in words]) == (3, ["c"]), "one at least in each answer, and gaps can be seen"
+
+
+def test_a_new_leader_is_asked_again(world):
+    peer = world.connect()
+    rid = listen(peer, after=7)
+    world.settle()
+    world.broker.on_role(False)
+    assert heard(peer, rid) == (7, [])
+    assert len(world.broker.dispatch.pubsub) == 0
+
+
+def many_words(count: int) -> list[list[object]]:
+    return [["news", "", b"%d" % n] for n in range(count)]
+
+
+def test_many_words_for_many_hold_up_nobody(world):
+    hosts = [world.connect() for _ in range(4)]
+    for n in range(600):
+        listen(hosts[n % 4], subscriber=b"%016d" % n)
+    teller, other = world.connect(), world.connect()
+    rid = teller.ask(m.Tell, many_words(300))
+    teller.serve()
+    waiting, costs = other.ask(m.Ping), []
+    other.serve()
+    while rid not in teller.answers:
+        assert waiting not in other.answers or costs
+        costs.append(steps(world.passes.run_once))
+        for peer in (*hosts, teller, other):
+            peer.connection.flush()
+            peer.take()
+    assert waiting in other.answers
+    assert teller.answers[rid].reached == 600 * 300
+    assert len(costs) > 3
+    assert max(costs) < sum(costs) / 2
+
+
+def test_what_one_says_comes_in_order_and_others_do_not_wait(world, monkeypatch):
+    monkeypatch.setattr(pubsub, "PIECE_BYTES", 1)
+    host, teller, other = (world.connect() for _ in range(3))
+    for n in range(20):
+        host.answer(listen(host, subscriber=b"%016d" % n, wait_ms=0))
+    first, second = teller.ask(m.Tell, many_words(2)), teller.ask(m.Tell, [["news", "", b"last"]])
+    teller.serve()
+    third = other.ask(m.Tell, [["other news", "", b""]])
+    other.serve()
+    other.connection.flush()
+    other.take()
+    assert third in other.answers
+    assert not teller.answers.keys() & {first, second}
+    teller.close()  # it goes on for those who listen
+    world.settle()
+    for n in range(20):
+        assert heard(host, listen(host, subscriber=b"%016d" % n)) == (3, ["0", "1", "last"])
+
+
+def test_too_much_to_tell_is_refused(world, monkeypatch):
+    monkeypatch.setattr(pubsub, "PIECE_BYTES", 1)
+    monkeypatch.setattr(limits, "EARS_BYTES_MAX", 10_000)
+    host, teller = world.connect(), world.connect()
+    for n in range(20):
+        host.answer(listen(host, subscriber=b"%016d" % n, wait_ms=0))
+    rids = [teller.ask(m.Tell, many_words(30)) for _ in range(2)]
+    assert isinstance(teller.error(rids[1]), Backpressure)
+    assert teller.answer(rids[0]).reached == 600
+    assert tell(teller, "again") == 20
+
+
+def test_who_does_not_ask_loses_first(world, monkeypatch):
+    monkeypatch.setattr(limits, "EARS_BYTES_MAX", 10 * limits.WORD_OVERHEAD_BYTES)
+    lazy, eager = world.connect(), world.connect()
+    lazy.answer(listen(lazy, wait_ms=0))
+    eager.answer(listen(eager, subscriber=OTHER, topics=[("more", None)], wait_ms=0))
+    tell(eager, *"12345678")
+    tell(eager, "a", "b", topic="more")
+    assert heard(eager, listen(eager, subscriber=OTHER, topics=[("more", None)])) == (2, ["a", "b"])
+    last, words = heard(lazy, listen(lazy))
+    assert (last, words[-1]) == (8, "8")
+    assert len(words) < 8

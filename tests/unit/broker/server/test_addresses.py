@@ -1,0 +1,106 @@
+"""Where a node listens, and what it asks for when others can reach that."""
+
+from __future__ import annotations
+
+import socket
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.server.test_listen import free_port
+from tq.broker.server import addresses
+from tq.config import Config, NodeSection, TlsSection
+from tq.errors import ConfigError
+
+
+@pytest.fixture(autouse=True)
+def looked_up_anew() -> None:
+    addresses.places.cache_clear()
+
+
+def places(*ips: str, port: int) -> list[addresses.Place]:
+    """As /etc/hosts may have them."""
+    return [
+        (socket.AF_INET6, socket.SOCK_STREAM, 6, "", (ip, port, 0, 0)) if ":" in ip
+        else (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port))
+        for ip in ips
+    ]  # fmt: skip
+
+
+def test_an_address_in_use() -> None:
+    address = f"127.0.0.1:{free_port()}"
+    (listener,) = addresses.open_listeners("node.listen", address)
+    with listener, pytest.raises(ConfigError, match=r"node\.listen.* another broker"):
+        addresses.open_listeners("node.listen", address)
+
+
+def test_an_unknown_host() -> None:
+    with pytest.raises(ConfigError, match=r"node\.listen"):
+        addresses.open_listeners("node.listen", "no-such-host.invalid:7379")
+
+
+def test_all_addresses_of_a_name_that_this_machine_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    """127.0.0.1 first, where clients dial; 192.0.2.1 is nobody's."""
+    port = free_port()
+    found = places("192.0.2.1", "127.0.0.2", "127.0.0.1", "127.0.0.1", port=port)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(found))
+    listeners = addresses.open_listeners("node.listen", f"here:{port}")
+    assert [listener.getsockname()[0] for listener in listeners] == ["127.0.0.1", "127.0.0.2"]
+    for listener in listeners:
+        listener.close()
+    found[:] = places("192.0.2.1", port=port)
+    with pytest.raises(ConfigError, match="not an address of this machine"):
+        addresses.open_listeners("node.listen", f"elsewhere:{port}")
+
+
+@pytest.mark.parametrize(
+    ("address", "is_exposed"),
+    [("127.0.0.1:1", False), ("127.9.9.9:1", False), ("[::1]:1", False), ("0.0.0.0:1", True), ("[::]:1", True), ("192.0.2.1:1", True)],
+)  # fmt: skip
+def test_who_can_reach_it(address: str, is_exposed: bool) -> None:
+    assert addresses.is_exposed("node.listen", address) is is_exposed
+
+
+def test_a_name_is_exposed_if_one_of_its_addresses_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = places("127.0.1.1", port=1)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(found))
+    assert not addresses.is_exposed("node.listen", "n1:1")
+    found += places("192.0.2.1", port=1)
+    assert not addresses.is_exposed("node.listen", "n1:1"), "as it was judged, so it is opened"
+    addresses.places.cache_clear()
+    assert addresses.is_exposed("node.listen", "n1:1")
+
+
+# ---- what that asks for --------------------------------------------------------------------------------
+
+
+def at(listen: str, **tls: Any) -> Config:
+    files = {"client_cert_file": "cert", "client_key_file": "key"}
+    return Config(node=NodeSection(listen=listen), tls=TlsSection(**files, **tls))
+
+
+def test_what_others_can_reach_asks_for_tls_and_a_key() -> None:
+    def asks(config: Config) -> tuple[str, bool]:
+        found = addresses.settled(config)
+        return found.tls.clients, found.asks_for_keys
+
+    assert asks(at("127.0.0.1:7379")) == ("false", False)
+    assert asks(at("0.0.0.0:7379")) == ("true", True)
+    assert asks(at("0.0.0.0:7379", clients="false")) == ("false", True)
+    metrics = Config(node=NodeSection(metrics_listen="0.0.0.0:9091"))
+    assert asks(metrics) == ("false", True)
+
+
+def test_without_a_certificate_clients_cannot_come_over_tls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What a name stands for is seen at the start."""
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
+    with pytest.raises(ConfigError, match="there is no certificate"):
+        addresses.client_tls(addresses.settled(Config(node=NodeSection(listen="n1:7379"))))
+
+
+def test_nodes_without_tls_stay_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A name is seen through when the node starts."""
+    addresses.check_peers(Config())
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
+    with pytest.raises(ConfigError, match="between them the nodes need TLS"):
+        addresses.check_peers(Config(node=NodeSection(peer_listen="n1:7380")))

@@ -1,0 +1,123 @@
+"""Certificates that change under a running node, and that end."""
+
+from __future__ import annotations
+
+import shutil
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import attrs
+import pytest
+import structlog.testing
+
+from tests.support.certificates import Signer
+from tests.unit.broker.rig import CONFIG
+from tests.unit.broker.server.test_listen import running
+from tests.unit.broker.server.test_listen_tls import connect
+from tq.broker.server.certificates import Certificates
+from tq.broker.server.tls import ClientTls
+from tq.config import Config, TlsSection
+from tq.protocol import messages as m
+from tq.sim.clock import VirtualClock
+
+
+class Files:
+    """Of one node, whatever stands in them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.cert, self.key = folder / "node.pem", folder / "node.key"
+
+    def put(self, pair: tuple[str, str]) -> None:
+        self.put_certificate(pair[0])
+        shutil.copy(pair[1], self.key)
+
+    def put_certificate(self, cert: str) -> None:
+        """And who signed it: no client knows him otherwise."""
+        signers = sorted(self.cert.parent.glob("*-ca.pem"))
+        self.cert.write_bytes(b"".join(file.read_bytes() for file in (Path(cert), *signers)))
+
+    @property
+    def config(self) -> Config:
+        return attrs.evolve(CONFIG, tls=TlsSection(client_cert_file=str(self.cert), client_key_file=str(self.key)))
+
+
+async def test_new_files_are_taken_and_nobody_is_dropped(tmp_path: Path) -> None:
+    old, new, files = Signer(tmp_path, "old"), Signer(tmp_path, "new"), Files(tmp_path)
+    files.put(old.pair("127.0.0.1"))
+    tls = ClientTls(files.config, takes_plain=False)
+    certificates = Certificates(files.config, tls, None, VirtualClock())
+    async with running(files.config, tls) as run:
+        before = await connect(run, old.client())
+        files.put(new.pair("127.0.0.1"))
+        await certificates.renew()
+        assert (await (await connect(run, new.client())).call(m.Ping)).index
+        assert (await before.call(m.Ping)).index
+
+
+async def test_files_that_do_not_fit_each_other_change_nothing_until_they_do(tmp_path: Path) -> None:
+    signer, files = Signer(tmp_path), Files(tmp_path)
+    files.put(signer.pair("127.0.0.1"))
+    tls = ClientTls(files.config, takes_plain=False)
+    certificates = Certificates(files.config, tls, None, VirtualClock())
+    first = tls.context
+    cert, key = signer.pair("127.0.0.1")
+    with structlog.testing.capture_logs() as logs:
+        files.put_certificate(cert)
+        for _ in range(3):
+            await certificates.renew()
+        assert tls.context is first
+        shutil.copy(key, files.key)
+        await certificates.renew()
+        assert tls.context is not first
+    told = [line["event"] for line in logs]
+    assert len(told) == 2
+    assert "goes on with the certificates that it had" in told[0]
+    assert "does not belong to the certificate" in told[0]
+
+
+@pytest.mark.parametrize(
+    ("host", "days", "why"), [("127.0.0.1", -1, "has expired"), ("elsewhere.example", 90, "is not valid for")]
+)
+async def test_what_clients_would_refuse_does_not_replace_what_they_take(
+    tmp_path: Path, host: str, days: int, why: str
+) -> None:
+    now = datetime.now(UTC)
+    signer, files = Signer(tmp_path), Files(tmp_path)
+    files.put(signer.pair("127.0.0.1", not_after=now + timedelta(days=1)))
+    tls, clock = ClientTls(files.config, takes_plain=False), VirtualClock(wall_ms=int(now.timestamp() * 1000))
+    certificates = Certificates(files.config, tls, None, clock)
+    first = tls.context
+    files.put(signer.pair(host, not_after=now + timedelta(days=days)))
+    with structlog.testing.capture_logs() as logs:
+        for _ in range(3):
+            await certificates.renew()
+    assert tls.context is first
+    (told,) = [line["event"] for line in logs]
+    assert told.startswith("goes on with the certificates that it had: clients may refuse this node: ")
+    assert why in told
+
+    clock.jump_wall_ms(2 * 86_400_000)  # the first one has ended, too: there is nothing left to protect
+    await certificates.renew()
+    assert tls.context is not first
+
+
+@pytest.mark.parametrize(("days", "told"), [(90, None), (12, "expires in 12 days"), (-1, "has expired")])
+def test_the_end_of_a_certificate_is_told_before_it_comes(tmp_path: Path, days: int, told: str | None) -> None:
+    now = datetime.now(UTC)
+    files = Files(tmp_path)
+    files.put(Signer(tmp_path).pair("127.0.0.1", not_after=now + timedelta(days=days)))
+    clock = VirtualClock(wall_ms=int(now.timestamp() * 1000))
+    warnings = Certificates(files.config, None, None, clock).warnings()
+    assert warnings == ([f"the certificate of tls.client_cert_file {told}: issue a new one"] if told else [])
+
+
+def test_a_private_key_that_every_user_can_read_is_told(tmp_path: Path) -> None:
+    files = Files(tmp_path)
+    files.put(Signer(tmp_path).pair("127.0.0.1"))
+    certificates = Certificates(files.config, None, None, VirtualClock())
+    files.key.chmod(0o640)  # as Kubernetes writes it
+    assert certificates.warnings() == []
+    files.key.chmod(0o644)
+    assert certificates.warnings() == [
+        f'tls.client_key_file = "{files.key}" can be read by other users: chmod 600 {files.key}'
+    ]

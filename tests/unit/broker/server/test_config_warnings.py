@@ -1,0 +1,68 @@
+"""Settings that cannot do what they say are told; a node in its own way is refused."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tq.broker.server import addresses
+from tq.broker.server.config_warnings import doubts
+from tq.config import load
+from tq.errors import ConfigError
+
+PEERS = ", ".join(f'{{id = "n{n}", peer = "127.0.0.1:2{n}", client = "0.0.0.0:3{n}"}}' for n in (1, 2, 3))
+
+
+def told(folder: Path, text: str) -> list[str]:
+    file = folder / "n1.toml"
+    file.write_text(text)
+    return list(doubts(load(file, {}).config))
+
+
+def test_defaults_are_beyond_doubt(tmp_path: Path) -> None:
+    assert told(tmp_path, "") == []
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ('[node]\nadvertise = "0.0.0.0:7379"', "no address that others can dial"),
+        (f'[cluster]\nsecret_file = "s"\npeers = [{PEERS}]', "client of n1 = "),
+        ("[leases]\nlease_ms = 60_000", "Raise session_ms"),
+        ("[auth]\nrequired = true", "nobody can make the first one"),
+        ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "no task would ever be taken"),
+    ],
+)
+def test_what_has_no_effect_is_told(tmp_path: Path, text: str, words: str) -> None:
+    assert any(words in doubt for doubt in told(tmp_path, text))
+
+
+@pytest.mark.parametrize("field", ["http", "grpc"])
+def test_two_addresses_of_one_node_that_are_one(tmp_path: Path, field: str) -> None:
+    file = tmp_path / "n1.toml"
+    file.write_text(f'[node]\nlisten = "127.0.0.1:21379"\n[{field}]\nlisten = "0.0.0.0:21379"\n')
+    with pytest.raises(ConfigError, match=rf"^{field}.listen = .* is taken by node.listen of this node"):
+        addresses.settled(load(file, {}).config)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "words"),
+    [
+        ("hosts", "https://tasks.example", "without https://"),
+        ("hosts", "tasks.example:8080", "without https://, port"),
+        ("hosts", "a.example, *.example", '"*.example"'),
+        ("hosts", "münchen.example", "xn--"),
+        ("hosts", "tasks.example.", "as a name"),
+        ("origins", "https://Dash.example", "in small letters"),
+        ("origins", "https://dash.example:443", 'leave out ":443"'),
+        ("origins", "http://dash.example:", 'leave out ":"'),
+        ("origins", "http://dash.example:80", 'leave out ":80"'),
+        ("origins", "https://*.example", "stands for nothing"),
+        ("origins", "https://münchen.example", "xn--"),
+    ],
+)
+def test_what_no_browser_sends_is_told(tmp_path: Path, key: str, value: str, words: str) -> None:
+    """And not refused: it was taken in 0.2.0."""
+    (doubt,) = told(tmp_path, f'[http]\n{key} = "{value}"')
+    assert words in doubt

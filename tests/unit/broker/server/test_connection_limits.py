@@ -1,0 +1,105 @@
+from __future__ import annotations
+
+import resource
+
+import pytest
+
+from tests.unit.broker.rig import World
+from tq import limits
+from tq.broker.server import connection_limits
+from tq.broker.server.connection_limits import PAGES_MAX, QUIET_S, ConnectionLimits, Shares, shares
+from tq.errors import Backpressure, ConfigError
+from tq.protocol import messages as m
+
+
+@pytest.mark.parametrize(("others", "peers"), [(0, 0), (2, limits.PEER_STRANGERS_MAX + 6)])
+def test_files_come_before_connections(others, peers):
+    assert shares(100_000, 10_000, others) == Shares(10_000, limits.KNOCKS_MAX, PAGES_MAX)
+    for descriptors, kept in ((128, 48), (1_024, 256), (5_000, 256)):
+        found = shares(descriptors, 10_000, others)
+        assert (
+            found.clients + found.knocks + found.pages + max(kept, connection_limits.FILES_MAX + peers) == descriptors
+        )
+
+
+@pytest.mark.parametrize(("descriptors", "others"), [(50, 0), (115, 2)])
+def test_a_process_that_may_open_too_few_files_says_so(descriptors, others):
+    with pytest.raises(ConfigError, match=f"may open only {descriptors} .*ulimit -n"):
+        shares(descriptors, 10_000, others)
+
+
+def test_the_soft_limit_is_raised_to_the_hard_one(monkeypatch):
+    told = []
+    monkeypatch.setattr(resource, "getrlimit", lambda _which: (1_024, 4_096))
+    monkeypatch.setattr(resource, "setrlimit", lambda _which, both: told.append(both))
+    connection_limits.raise_descriptors()
+    assert told == [(4_096, 4_096)]
+
+
+def test_the_oldest_that_has_not_said_hello_gives_way():
+    world = World()
+    here = ConnectionLimits(1, knocks_max=2)
+    first, second, third, fourth = (world.connect().connection for _ in range(4))
+    here.knock(first)
+    here.knock(second)
+    here.enter(first, 0)  # said HELLO: it is none of them any more
+    here.knock(third)
+    assert not any(one.is_closed for one in (first, second, third))
+    here.knock(fourth)
+    assert [one.is_closed for one in (first, second, third, fourth)] == [False, True, False, False]
+
+
+def test_who_left_before_hello_was_answered_does_not_come_in():
+    """Its key was looked up elsewhere meanwhile."""
+    here = ConnectionLimits(1)
+    connection = World().connect().connection
+    connection.enter = lambda: here.enter(connection, 0)
+    here.knock(connection)
+    here.leave(connection)
+    connection.close()
+    connection.welcome(m.HelloReply(1, 1, [], {}, 0, bytes(16), "n1", None, "tq", 0))
+
+
+def test_who_has_asked_for_nothing_the_longest_gives_way():
+    world = World()
+    here = ConnectionLimits(3)
+    peers = [world.connect() for _ in range(5)]
+    first, second, third, fourth, fifth = (peer.connection for peer in peers)
+    for peer in peers:
+        here.knock(peer.connection)
+    for at, connection in enumerate((first, second, third)):
+        here.enter(connection, at / 10)
+    peers[0].call(m.Workers)
+    peers[1].call(m.Ping)  # only says that it lives
+    world.settle()
+    with pytest.raises(Backpressure, match="connection limit"):
+        here.enter(fourth, QUIET_S)  # all have just come
+    here.enter(fourth, QUIET_S + 0.1)
+    world.settle()
+    assert [peer.is_closed for peer in peers] == [False, True, False, False, False]
+    assert any(isinstance(push, m.GoAway) for push in peers[1].pushes)
+    here.enter(fifth, QUIET_S + 0.3)
+    assert third.is_closed
+    for connection in (first, fourth, fifth, fifth):
+        here.leave(connection)
+    assert not any([here._inside, here._quiet, here._knocking, here._addresses])
+
+
+def test_one_address_may_have_a_bound():
+    world = World()
+    here = ConnectionLimits(100, address_max=2)
+    near = [world.connect().connection for _ in range(4)]
+    far = world.connect().connection
+    far.origin = "192.0.2.1:5"
+    for connection in (*near, far):
+        connection.origin = connection.origin if connection is far else f"192.0.2.9:{id(connection)}"
+        here.knock(connection)
+    here.enter(far, 0)
+    with pytest.raises(Backpressure, match="at most 2 connections from one address"):
+        here.enter(near[0], 0)
+    assert here.is_besieged_by("192.0.2.9:1")
+    assert not here.is_besieged_by("192.0.2.1:1")
+    here.leave(near[0])
+    here.leave(near[1])
+    here.enter(near[2], 0)
+    assert not here.is_besieged_by("192.0.2.9:1")

@@ -1,0 +1,227 @@
+"""Clients over TLS, on real sockets: everything as in the clear; and what each side is told when it does not fit."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+import attrs
+import pytest
+import structlog.testing
+import trio
+import trio.testing
+
+from tests.support.certificates import Signer
+from tests.unit.broker.rig import CONFIG, task, task_id
+from tests.unit.broker.server.test_listen import Client, Running, eventually, running
+from tq import limits
+from tq.broker.server.connection_limits import ConnectionLimits
+from tq.broker.server.tls import ClientTls
+from tq.config import AuthSection, Config, TlsSection
+from tq.errors import Unauthenticated, Unsupported
+from tq.protocol import messages as m
+from tq.protocol.connection import ClientConnection
+from tq.raft.transport.tls_socket import TlsSocket
+
+
+@pytest.fixture(scope="module")
+def signer(tmp_path_factory: pytest.TempPathFactory) -> Signer:
+    return Signer(tmp_path_factory.mktemp("signer"))
+
+
+def settings(pair: tuple[str, str]) -> Config:
+    return attrs.evolve(CONFIG, tls=TlsSection(client_cert_file=pair[0], client_key_file=pair[1]))
+
+
+@asynccontextmanager
+async def serving(signer: Signer, *, takes_plain: bool = False) -> AsyncIterator[Running]:
+    config = settings(signer.pair("127.0.0.1"))
+    async with running(config, ClientTls(config, takes_plain=takes_plain)) as run:
+        yield run
+
+
+def shake_hands(port: int, context: ssl.SSLContext, host: str) -> None:
+    """As most programs do it, which say why they leave."""
+    with socket.create_connection(("127.0.0.1", port)) as sock:
+        context.wrap_socket(sock, server_hostname=host)
+
+
+async def connect(run: Running, context: ssl.SSLContext) -> Client:
+    plain = await trio.open_tcp_stream("127.0.0.1", run.port)
+    run.streams.append(plain)
+    client = Client(trio.SSLStream(plain, context, server_hostname="127.0.0.1", https_compatible=True))
+    await client.call(m.Hello, 1, 1, "test")
+    return client
+
+
+async def test_a_task_over_tls(signer: Signer) -> None:
+    async with serving(signer) as run:
+        client = await connect(run, signer.client())
+        assert (await client.call(m.SubmitTask, [task(1)])).items == [0]
+        assert (await client.call(m.GetTask, task_id(1))).task["state"] == "pending"
+        rids = [await client.send(m.Ping) for _ in range(500)]
+        for rid in rids:
+            await client.answer(rid)
+
+
+async def test_replies_that_the_kernel_does_not_take_at_once(signer: Signer) -> None:
+    """Small ones behind large ones, to a client that reads late."""
+    async with serving(signer) as run:
+        client = await connect(run, signer.client())
+        payload = bytes(range(256)) * (8 * limits.MIB // 256)
+        await client.call(m.SubmitTask, [task(1, payload=payload)])
+        rids = [await client.send(m.GetTask, task_id(1)) for _ in range(2)]
+        await eventually(lambda: any(c.out_bytes for c in run.world.broker.connections))
+        pings = [await client.send(m.Ping) for _ in range(3)]
+        for rid in rids:
+            assert (await client.answer(rid)).task["payload"] == payload
+        for rid in pings:
+            await client.answer(rid)
+        assert not any(c.out_bytes for c in run.world.broker.connections)
+
+
+async def test_what_comes_with_the_end_of_the_handshake_is_heard(
+    signer: Signer, mock_clock: trio.testing.MockClock
+) -> None:
+    async with serving(signer) as run:
+        stream = await trio.open_tcp_stream("127.0.0.1", run.port)
+        run.streams.append(stream)
+        got, said = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = signer.client().wrap_bio(got, said, server_hostname="127.0.0.1")
+        with pytest.raises(ssl.SSLWantReadError):
+            tls.do_handshake()
+        while True:
+            await stream.send_all(said.read())
+            got.write(await stream.receive_some(65_536))
+            try:
+                tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                pass
+        hello = ClientConnection()
+        tls.write(hello.send(m.Hello(1, 1, 1, "at once")))
+        await stream.send_all(said.read())
+        got.write(await stream.receive_some(65_536))
+        hello.receive_data(tls.read(65_536))
+        assert isinstance(hello.next_event(), m.HelloReply)
+        mock_clock.jump(
+            limits.HELLO_TIMEOUT_MS / 1000 + 1
+        )  # it has said HELLO: that time-out is not its affair any more
+        await trio.testing.wait_all_tasks_blocked()
+        tls.write(hello.send(m.Ping(2)))
+        await stream.send_all(said.read())
+        got.write(await stream.receive_some(65_536))
+        assert tls.read(65_536)[4] == m.PingReply.TYPE
+
+
+async def test_the_end_is_said_inside(signer: Signer) -> None:
+    """What follows a broken frame is not read, but the client hears why, then an end that nobody else can have made."""
+    async with serving(signer) as run:
+        client = await connect(run, signer.client())
+        await client.stream.send_all(bytes(4))
+        await client.until_closed()
+        assert "length 0" in str(client.answers[None].error)
+
+
+# ---- what does not fit ---------------------------------------------------------------------------------
+
+
+async def test_plain_text_at_a_port_for_tls(signer: Signer) -> None:
+    with structlog.testing.capture_logs() as logs:
+        async with serving(signer) as run:
+            client = await run.connect(hello=False)
+            rid = await client.send(m.Hello, 1, 1, "old")
+            with pytest.raises(Unsupported, match="TLS connections only: write its address as tqs://"):
+                await client.answer(rid)
+            await client.until_closed()
+    assert any("TLS connections only" in line.get("error", "") for line in logs)
+
+
+async def test_a_port_for_both(signer: Signer) -> None:
+    async with serving(signer, takes_plain=True) as run:
+        assert (await (await run.connect()).call(m.Ping)).index
+        assert (await (await connect(run, signer.client())).call(m.Ping)).index
+
+
+async def test_without_a_key_only_who_comes_from_this_machine_in_plain_text(signer: Signer) -> None:
+    """So that the clients of a node that was alone go on when it is the first of several."""
+    config = attrs.evolve(settings(signer.pair("127.0.0.1")), auth=AuthSection(required="elsewhere"))
+    async with running(config, ClientTls(config, takes_plain=True)) as run:
+        assert (await (await run.connect()).call(m.SubmitTask, [task(1)])).items == [0]
+        with pytest.raises(Unauthenticated):
+            await connect(run, signer.client())
+
+
+async def test_http_is_answered_in_http(signer: Signer) -> None:
+    async with serving(signer) as run, await trio.open_tcp_stream("127.0.0.1", run.port) as stream:
+        await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        with trio.fail_after(5):
+            answer = b"".join([part async for part in stream])
+    assert answer.startswith(b"HTTP/1.1 400 ")
+    assert b"node.metrics_listen" in answer
+
+
+async def test_tls_at_a_port_for_plain_text(signer: Signer) -> None:
+    with structlog.testing.capture_logs() as logs:
+        async with running() as run:
+            with pytest.raises(trio.BrokenResourceError) as caught:
+                await connect(run, signer.client())
+    assert "WRONG_VERSION_NUMBER" in str(caught.value.__cause__)
+    assert any("received TLS" in line.get("error", "") for line in logs)
+
+
+@pytest.mark.parametrize("case", ["signer", "expired", "host"])
+async def test_who_refuses_the_certificate_is_understood(signer: Signer, tmp_path: Path, case: str) -> None:
+    old = {"not_after": datetime(2020, 1, 1, tzinfo=UTC)} if case == "expired" else {}
+    config = settings(signer.pair("127.0.0.1", **old))
+    client = Signer(tmp_path).client() if case == "signer" else signer.client()
+    with structlog.testing.capture_logs() as logs:
+        async with running(config, ClientTls(config, takes_plain=False)) as run:
+            with pytest.raises(ssl.SSLCertVerificationError):
+                await trio.to_thread.run_sync(
+                    shake_hands, run.port, client, "elsewhere.example" if case == "host" else "127.0.0.1"
+                )
+            await eventually(lambda: not run.world.broker.connections)
+    told = " ".join(str(line.get("error")) for line in logs)
+    assert {"signer": "does not know who signed", "expired": "has expired", "host": "must name the host"}[case] in told
+
+
+async def test_who_leaves_amid_the_handshake_harms_nobody(signer: Signer) -> None:
+    async with serving(signer) as run:
+        for data in (b"", b"\x16", b"\x16\x03\x01\x02\x00" + bytes(100), b"\x16" * 5_000):
+            with socket.create_connection(("127.0.0.1", run.port)) as sock:
+                sock.sendall(data)
+        await eventually(lambda: not run.world.broker.connections)
+        assert await connect(run, signer.client())
+
+
+async def test_who_has_to_make_room_amid_the_handshake_harms_nobody(
+    signer: Signer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its socket is closed while a thread works for it."""
+    works, goes_on = threading.Event(), threading.Event()
+    step = TlsSocket._step
+
+    def slow(sock: TlsSocket) -> bool:
+        works.set()
+        assert goes_on.wait(5)
+        return step(sock)
+
+    said = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        signer.client().wrap_bio(ssl.MemoryBIO(), said, server_hostname="127.0.0.1").do_handshake()
+    config = settings(signer.pair("127.0.0.1"))
+    async with running(config, ClientTls(config, takes_plain=False), ConnectionLimits(10, knocks_max=1)) as run:
+        monkeypatch.setattr(TlsSocket, "_step", slow)
+        stranger = await run.connect(hello=False)
+        await stranger.stream.send_all(said.read())
+        assert await trio.to_thread.run_sync(works.wait, 5)
+        await run.connect(hello=False)
+        await stranger.until_closed()
+        goes_on.set()
+        assert await connect(run, signer.client())

@@ -1,0 +1,120 @@
+"""What the service manager hears: played by a datagram socket, with the times of a virtual clock."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from tq.broker.server.sd_notify import Supervisor
+
+WATCHDOG_S = 60
+
+
+class Journal:
+    syncing = False
+
+
+class Node:
+    """As far as it is looked at."""
+
+    def __init__(self) -> None:
+        self.journal = Journal()
+        self.syncs = 0
+
+    def statistics(self):
+        return self
+
+
+@pytest.fixture(params=["path", "abstract"])
+def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[socket.socket, dict[str, str]]]:
+    address = str(tmp_path / "notify") if request.param == "path" else f"@tq-test-{tmp_path}"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
+        heard.bind("\0" + address[1:] if address.startswith("@") else address)
+        heard.setblocking(False)
+        yield heard, {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(WATCHDOG_S * 1_000_000)}
+
+
+def told(heard: socket.socket) -> list[str]:
+    found = []
+    while True:
+        try:
+            found.append(heard.recv(4_096).decode())
+        except BlockingIOError:
+            return found
+
+
+async def test_ready_comes_at_once_and_signs_of_life_before_there_is_a_group(manager, autojump_clock):
+    heard, environ = manager
+    with trio.move_on_after(WATCHDOG_S + 1):
+        await Supervisor(environ).run()
+    assert told(heard) == ["READY=1", *["WATCHDOG=1"] * 4]
+
+
+async def lives(supervisor: Supervisor, heard: socket.socket, seconds: float = WATCHDOG_S * 2) -> int:
+    """Signs of life within that time."""
+    with trio.move_on_after(seconds):
+        await supervisor.run()
+    return told(heard).count("WATCHDOG=1")
+
+
+async def test_a_node_that_takes_no_turns_gives_no_sign_of_life(manager, autojump_clock, nursery):
+    heard, environ = manager
+    supervisor, turns = Supervisor(environ), []
+    before_turn = supervisor.watch(Node(), lambda: turns.append(1))
+    assert await lives(supervisor, heard) == 0
+
+    async def drive():
+        while True:
+            before_turn()
+            await trio.sleep(0.5)
+
+    nursery.start_soon(drive)
+    assert await lives(supervisor, heard) >= 7
+    assert turns
+    nursery.cancel_scope.cancel()
+
+
+async def test_a_sync_that_does_not_end_is_no_life_and_slow_ones_are(manager, autojump_clock, nursery):
+    heard, environ = manager
+    supervisor, node = Supervisor(environ), Node()
+    before_turn = supervisor.watch(node, lambda: None)
+    node.journal.syncing = True
+    ends = True
+
+    async def drive():
+        while True:
+            before_turn()
+            node.syncs += ends
+            await trio.sleep(WATCHDOG_S / 5)
+
+    nursery.start_soon(drive)
+    assert await lives(supervisor, heard) >= 7
+    ends = False
+    await lives(supervisor, heard, WATCHDOG_S / 2)
+    assert await lives(supervisor, heard) == 0
+    nursery.cancel_scope.cancel()
+
+
+async def test_nobody_asked():
+    supervisor = Supervisor({})
+    before_turn = print
+    assert supervisor.watch(Node(), before_turn) is before_turn
+    await supervisor.run()
+
+
+async def test_a_watchdog_of_another_process_is_not_ours(manager):
+    heard, environ = manager
+    await Supervisor({**environ, "WATCHDOG_PID": str(os.getppid())}).run()
+    assert told(heard) == ["READY=1"]
+
+
+async def test_a_manager_that_is_gone_stops_nobody(tmp_path):
+    with capture_logs() as logs:
+        await Supervisor({"NOTIFY_SOCKET": str(tmp_path / "gone")}).run()
+    assert [line["event"] for line in logs] == ["the service manager cannot be told"]

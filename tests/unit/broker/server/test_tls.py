@@ -1,0 +1,266 @@
+"""Nodes over TLS, on real sockets: each needs a certificate of the cluster's own signer."""
+
+from __future__ import annotations
+
+import ssl
+from datetime import UTC, datetime, timedelta
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+import structlog.testing
+import trio
+import trio.testing
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from tests.support.certificates import Signer
+from tests.unit.broker.rig import CONFIG
+from tq.broker.server import tls
+from tq.config import Config, TlsSection
+from tq.errors import ConfigError
+
+
+def node(signer: Signer) -> TlsSection:
+    return TlsSection(signer.ca_file, *signer.pair("some.cluster"))
+
+
+@pytest.fixture(scope="module")
+def ours(tmp_path_factory: pytest.TempPathFactory) -> Signer:
+    return Signer(tmp_path_factory.mktemp("ours"), "ours")
+
+
+@pytest.fixture(scope="module")
+def others(tmp_path_factory: pytest.TempPathFactory) -> Signer:
+    return Signer(tmp_path_factory.mktemp("others"), "others")
+
+
+async def exchange(server: ssl.SSLContext, client: ssl.SSLContext | None) -> tuple[Any, Any]:
+    """What each end received of the other, or the error that it met."""
+    got: dict[str, Any] = {}
+    ends = trio.testing.memory_stream_pair()
+
+    async def talk(name: str, stream: trio.abc.Stream, says: bytes) -> None:
+        try:
+            await stream.send_all(says)
+            got[name] = bytes(await stream.receive_some(100))
+        except trio.BrokenResourceError as error:
+            got[name] = error
+        await stream.aclose()
+
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            wrapped = trio.SSLStream(ends[0], server, server_side=True, https_compatible=True)
+            nursery.start_soon(talk, "server", wrapped, b"from the server")
+            dialed: trio.abc.Stream = ends[1]
+            if client is not None:
+                dialed = trio.SSLStream(ends[1], client, https_compatible=True)
+            nursery.start_soon(talk, "client", dialed, b"from the client")
+    return got["server"], got["client"]
+
+
+async def test_two_nodes_of_one_signer_talk(ours: Signer) -> None:
+    server, _ = tls.contexts(node(ours))
+    _, client = tls.contexts(node(ours))
+    assert await exchange(server, client) == (b"from the client", b"from the server")
+
+
+async def test_a_certificate_of_another_signer_is_refused_by_both(ours: Signer, others: Signer) -> None:
+    server, client = tls.contexts(node(ours))
+    strange_server, strange_client = tls.contexts(node(others))
+    heard, _ = await exchange(server, strange_client)
+    assert isinstance(heard, trio.BrokenResourceError)
+    _, heard = await exchange(strange_server, client)
+    assert isinstance(heard, trio.BrokenResourceError)
+
+
+async def test_who_shows_no_certificate_is_refused(ours: Signer) -> None:
+    server, _ = tls.contexts(node(ours))
+    bare = ssl.create_default_context(cafile=ours.ca_file)
+    bare.check_hostname = False
+    heard, _ = await exchange(server, bare)
+    assert isinstance(heard, trio.BrokenResourceError)
+
+
+async def test_who_speaks_in_the_clear_is_refused(ours: Signer) -> None:
+    server, _ = tls.contexts(node(ours))
+    heard, _ = await exchange(server, None)
+    assert isinstance(heard, trio.BrokenResourceError)
+
+
+def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> None:
+    good = node(ours)
+    with pytest.raises(ConfigError, match=r"tls.cert_file = .*nowhere.* cannot be read: No such file"):
+        tls.contexts(TlsSection(good.ca_file, str(tmp_path / "nowhere"), good.key_file))
+    nonsense = tmp_path / "nonsense.pem"
+    nonsense.write_text("no certificate")
+    with pytest.raises(ConfigError, match=r"\[tls\].*nonsense"):
+        tls.contexts(TlsSection(str(nonsense), good.cert_file, good.key_file))
+    other = node(ours)
+    with pytest.raises(ConfigError, match="key_file does not belong to the certificate"):
+        tls.contexts(TlsSection(good.ca_file, good.cert_file, other.key_file))
+    with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
+        tls.contexts(TlsSection(good.ca_file, good.key_file, good.cert_file))
+    binary = tmp_path / "binary.cer"  # as Windows exports it
+    binary.write_bytes(ssl.PEM_cert_to_DER_cert(Path(good.cert_file).read_text()))
+    with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
+        tls.contexts(TlsSection(good.ca_file, str(binary), good.key_file))
+    with pytest.raises(ConfigError, match="key_file contains no PEM private key"):
+        tls.contexts(TlsSection(good.ca_file, good.cert_file, str(nonsense)))
+    with pytest.raises(ConfigError, match=r"tls\.ca_file = .* cannot be read: Is a directory"):
+        tls.contexts(TlsSection(str(tmp_path), good.cert_file, good.key_file))
+
+
+def for_clients(cert: str, key: str) -> list[str]:
+    """What is told of a certificate for clients."""
+    found: list[str] = []
+    config = attrs.evolve(CONFIG, tls=TlsSection(client_cert_file=cert, client_key_file=key))
+    tls.client_context(config, found.append)
+    return found
+
+
+def test_an_intermediate_certificate_that_is_missing_is_told(tmp_path: Path) -> None:
+    """certbot writes cert.pem beside fullchain.pem."""
+    root = Signer(tmp_path)
+    root.ca = root.ca.create_child_ca()
+    cert, key = root.pair("127.0.0.1")
+    chain = Path(cert).read_text()
+    alone = chain[: chain.index("-----END CERTIFICATE-----\n") + 26]
+    assert chain != alone
+    Path(cert).write_text(alone)
+    (told,) = for_clients(cert, key)
+    assert "fullchain.pem" in told
+    Path(cert).write_text(chain + Path(root.ca_file).read_text())
+    assert for_clients(cert, key) == []
+
+
+def test_a_signer_that_later_clients_refuse_is_told_before_they_are_upgraded(tmp_path: Path) -> None:
+    """Python 3.13 wants the key usage of a CA, which a plain ``openssl req -x509`` leaves out."""
+    ca_key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "old CA")])
+    now = datetime.now(UTC)
+
+    def issued(subject: x509.Name, key: ec.EllipticCurvePrivateKey, *extensions: x509.ExtensionType) -> bytes:
+        builder = x509.CertificateBuilder(
+            name, subject, key.public_key(), x509.random_serial_number(), now, now + timedelta(days=9)
+        )
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=isinstance(extension, x509.BasicConstraints))
+        return builder.sign(ca_key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+    own = x509.SubjectKeyIdentifier.from_public_key(ca_key.public_key())
+    ca = issued(name, ca_key, x509.BasicConstraints(ca=True, path_length=None), own)
+    node_key = ec.generate_private_key(ec.SECP256R1())
+    names = x509.SubjectAlternativeName([x509.IPAddress(IPv4Address("127.0.0.1"))])
+    signed_by = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+    leaf = issued(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "n1")]), node_key, names, signed_by)
+    files = [str(tmp_path / name) for name in ("ca.pem", "n1.pem", "n1.key")]
+    private = node_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    for file, data in zip(files, (ca, leaf, private), strict=True):
+        Path(file).write_bytes(data)
+    found: list[str] = []
+    tls.client_context(attrs.evolve(CONFIG, tls=TlsSection(*files)), found.append)
+    (told,) = found
+    assert "Python 3.13" in told
+    assert "key usage" in told
+
+
+# ---- what a node tries on itself -------------------------------------------------------------------------
+
+
+def warnings(files: TlsSection) -> list[str]:
+    """What a broker logs with such files at its start."""
+    with structlog.testing.capture_logs() as logs:
+        tls.contexts(files)
+    return [line["event"] for line in logs if line["log_level"] == "warning"]
+
+
+def test_good_files_bring_no_warning(ours: Signer) -> None:
+    assert warnings(node(ours)) == []
+
+
+def test_another_signer_is_a_warning(ours: Signer, others: Signer) -> None:
+    """The other nodes may know the signer: each has a ca_file of its own."""
+    own = node(ours)
+    (warning,) = warnings(TlsSection(others.ca_file, own.cert_file, own.key_file))
+    assert "other nodes may refuse this one: the certificate in cert_file is not signed by one in ca_file" in warning
+
+
+def test_a_certificate_that_has_expired_is_a_warning(ours: Signer, tmp_path: Path) -> None:
+    leaf = ours.ca.issue_cert("old.cluster", not_after=datetime(2020, 1, 1, tzinfo=UTC))
+    leaf.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "old.pem"))
+    (warning,) = warnings(TlsSection(ours.ca_file, str(tmp_path / "old.pem"), str(tmp_path / "old.pem")))
+    assert "has expired: issue a new one" in warning
+
+
+@pytest.mark.parametrize("purpose", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+def test_a_certificate_for_one_direction_is_a_warning(tmp_path: Path, purpose: x509.ObjectIdentifier) -> None:
+    """As public signers issue them, and as some tools do by default. A cluster of
+    which one node has it has a majority."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "n1")])
+    now = datetime.now(UTC)
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, now + timedelta(days=1))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([purpose]), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    cert, private = tmp_path / "cert.pem", tmp_path / "key.pem"
+    cert.write_bytes(certificate.public_bytes(Encoding.PEM))
+    private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    (warning,) = warnings(TlsSection(str(cert), str(cert), str(private)))
+    assert "issue it for server and client authentication" in warning
+
+
+def test_a_key_with_a_pass_phrase_is_refused_and_nobody_is_asked(ours: Signer, tmp_path: Path) -> None:
+    own = node(ours)
+    key = load_pem_private_key(Path(own.key_file).read_bytes(), None)
+    locked = tmp_path / "locked.pem"
+    locked.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret")))
+    with pytest.raises(ConfigError, match="is protected by a passphrase"):
+        tls.contexts(TlsSection(own.ca_file, own.cert_file, str(locked)))
+
+
+# ---- clients -------------------------------------------------------------------------------------------
+
+
+def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+    tls._shake_hands(server, client, "127.0.0.1")
+
+
+def test_a_stranger_cannot_choose_a_slow_curve(ours: Signer) -> None:
+    cert, key = ours.pair("127.0.0.1")
+    server = tls.client_context(Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), is_quick=True)
+    client = ours.client()
+    shake(server, client)
+    client.set_ecdh_curve("secp521r1")
+    with pytest.raises(ssl.SSLError, match="NO_SUITABLE_KEY_SHARE"):
+        shake(server, client)
+
+
+def test_where_the_quick_curve_is_forbidden_another_one_is_used(ours: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
+    cert, key = ours.pair("127.0.0.1")
+    as_client = tls._as_client
+
+    def strict(files: tls.Files) -> ssl.SSLContext:
+        context = as_client(files)
+        context.set_ecdh_curve("secp384r1")
+        return context
+
+    monkeypatch.setattr(tls, "_as_client", strict)
+    server = tls.client_context(Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), is_quick=True)
+    client = ours.client()
+    client.set_ecdh_curve("secp384r1")
+    shake(server, client)

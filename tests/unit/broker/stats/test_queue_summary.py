@@ -1,0 +1,131 @@
+"""The look at all queues that those who ask share: it is true, it is not old, and it costs what has changed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.broker.cost import steps
+from tests.unit.broker.rig import World, complete, fail, id_of, task, task_id
+from tq.broker.stats import queue_summary
+from tq.protocol import messages as m
+from tq.sim.random import SeededRandom
+from tq.statemachine.views import queries
+
+MANY = 300
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def looked_at(world: World, min_index: int = 0) -> queue_summary.Look:
+    making = world.broker.statistics.summary.look(min_index)
+    while True:
+        try:
+            next(making)
+        except StopIteration as end:
+            look: queue_summary.Look = end.value
+            return look
+
+
+def scanned(world: World) -> list[dict[str, Any]]:
+    broker = world.broker
+    rows = [row for page in queries.queue_pages(broker.txn, broker.replica.log_time.now_ms()) for _number, row in page]
+    return sorted(rows, key=lambda row: str(row["name"]))
+
+
+def fill(world: World, n: int = MANY) -> Any:
+    client = world.connect()
+    client.submit(*[task(at, queue=f"queue-{at:03}") for at in range(n)])
+    return client
+
+
+def test_whatever_happens_it_has_what_a_scan_finds(world: World) -> None:
+    client, random = world.connect(), SeededRandom(7)
+    session = client.register(types=("work", "other"), queues=("a", "b", "c"))
+    held: list[list[Any]] = []
+    for step in range(1, 300):
+        queue = "abc"[random.below(3)]
+        match random.below(9):
+            case 0 | 1 | 2:
+                fields: dict[str, Any] = {"delay_ms": 500} if random.below(4) == 0 else {}
+                client.submit(task(step, "work" if step % 3 else "other", queue=queue, **fields))
+            case 3:
+                held += client.claim(session, step, 3)
+            case 4 | 5 if held:
+                grant = held.pop()
+                client.report(session, complete(grant) if step % 2 else fail(grant, permanent=step % 4 == 0))
+            case 6:
+                client.call(m.CancelTask, [task_id(random.below(step))], 0)
+            case 7:
+                changes = {"paused": bool(random.below(2))} if step % 2 else {"max_length": random.below(9) + 50}
+                client.call(m.SetQueue, b"operation%07d" % step, queue, changes, "me")
+            case _:
+                world.advance_ms(queue_summary.KEEP_MS)
+                client.beat(session, *[[id_of(grant), grant[3]] for grant in held])
+        assert client.call(m.Queues).queues == scanned(world), step
+
+
+def test_a_queue_that_is_gone_is_gone(world: World) -> None:
+    client = fill(world, 2)
+    assert len(looked_at(world).rows) == 2
+    client.call(m.CancelTask, [task_id(0)], 0)
+    client.call(m.PurgeTasks, b"purge".ljust(16), [task_id(0)], None)
+    assert [row["name"] for row in looked_at(world).rows] == ["queue-001"]
+
+
+def test_who_asks_within_a_second_gets_the_same_unless_it_has_seen_more(world: World) -> None:
+    client = fill(world)
+    first = looked_at(world)
+    assert looked_at(world) is first
+    client.submit(*[task(at, queue=f"queue-{at:03}") for at in range(MANY, 2 * MANY)])
+    assert looked_at(world) is first
+    assert len(looked_at(world, world.broker.applied_index).rows) == 2 * MANY
+    world.clock.advance_ms(queue_summary.KEEP_MS)
+    assert looked_at(world).rows[0]["oldest_ready_age_ms"] == queue_summary.KEEP_MS
+
+
+def test_what_nothing_has_touched_is_not_looked_at_again(world: World) -> None:
+    client = fill(world)
+    whole = steps(lambda: looked_at(world))
+    client.submit(task(MANY, queue="queue-007"))
+    assert steps(lambda: looked_at(world)) < whole / 5
+
+
+def test_an_asker_that_leaves_holds_up_nobody(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queries, "PAGE_LOOKS", 20)
+    fill(world)
+    leaves = world.broker.statistics.summary.look()
+    next(leaves)
+    del leaves
+    assert len(looked_at(world).rows) == MANY
+
+
+def test_many_who_ask_at_once_pay_for_one_look(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queries, "PAGE_LOOKS", 20)
+    fill(world)
+    askers = [world.broker.statistics.summary.look() for _ in range(10)]
+    found: list[queue_summary.Look] = []
+    pieces = 0
+    while askers:
+        for asker in list(askers):
+            try:
+                next(asker)
+                pieces += 1
+            except StopIteration as end:
+                found.append(end.value)
+                askers.remove(asker)
+    assert len(found) == 10
+    assert all(look is found[0] for look in found)
+    assert pieces < 2 * MANY * queries.QUEUE_COST / 20 + 10
+
+
+def test_after_another_state_all_is_looked_at(world: World) -> None:
+    fill(world)
+    looked_at(world)
+    world.broker.replica.applier.checkpoint()
+    world.broker.replica.applier.begin_anew()
+    assert looked_at(world, world.broker.applied_index).rows == scanned(world)

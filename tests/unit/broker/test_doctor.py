@@ -1,0 +1,135 @@
+"""What is said of a node that does not run, or does: of real files, by a clock that is told how fast the disk is."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import trustme
+
+from tq import config
+from tq.broker import doctor
+from tq.broker.doctor import Finding
+from tq.broker.offline import restore
+from tq.raft.log.recovery import open_journal
+from tq.raft.membership.bootstrap import Identity
+from tq.sim.clock import VirtualClock
+from tq.store.lmdb_store import LmdbStore
+from tq.system import RealClock, RealDisk, RealRandom
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[RealDisk]:
+    """A node's, with some entries in its log."""
+    disk = RealDisk(str(tmp_path / "data"))
+    disk.lock()
+    with closing(LmdbStore.open(disk, "store", RealClock())):
+        pass
+    with closing(open_journal(disk, RealRandom(), floor_index=0, segment_bytes=1_000)) as journal:
+        for index in range(2, 40):
+            journal.append(b"\x01" + bytes(100), index, 1)
+            journal.set_term(1, None)
+            journal.sync()
+    disk.unlock()
+    yield disk
+    disk.unlock()
+
+
+def look(
+    disk: RealDisk, *, clock: VirtualClock | RealClock | None = None, deep: bool = True, **sections: object
+) -> dict[str, Finding]:
+    settings = config.Config(node=config.NodeSection(data_dir=disk.root), **sections)  # type: ignore[arg-type]
+    return {finding.about: finding for finding in doctor.look(settings, clock or RealClock(), is_deep=deep)}
+
+
+def wrong(found: dict[str, Finding]) -> list[str]:
+    return [about for about, finding in found.items() if finding.is_wrong]
+
+
+def flip(path: Path, at: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[at] ^= 0xFF
+    path.write_bytes(data)
+
+
+def test_the_directory_of_another_node_is_named(disk: RealDisk) -> None:
+    Identity(disk, RealRandom(), node_id="n9", peers=[], has_journal=False)
+    found = look(disk)["data"]
+    assert found.is_wrong
+    assert 'belongs to "n9"' in found.text
+
+
+def test_a_healthy_node_is_left_as_it_was(disk: RealDisk) -> None:
+    before = disk.list()
+    found = look(disk, clock=VirtualClock(), limits=config.LimitsSection(disk_free_min_bytes=0))
+    assert wrong(found) == []
+    assert {"descriptors", "disk", "syncs", "log", "store"} <= set(found)
+    assert disk.list() == before
+    assert "the last entry is 39 of term 1" in found["log"].text
+
+
+def test_damage_of_the_log_is_found_and_a_torn_end_is_none(disk: RealDisk) -> None:
+    first, *_, last = sorted(Path(disk.root, "raft").glob("*.seg"))
+    with last.open("ab") as file:
+        file.write(b"half a record")
+    assert not look(disk, deep=False)["log"].is_wrong
+    flip(first, 300)
+    found = look(disk, deep=False)["log"]
+    assert found.is_wrong
+    assert first.name in found.text
+    assert "restore a backup" in found.text
+
+
+def test_of_a_running_broker_the_store_is_not_read(disk: RealDisk) -> None:
+    disk.lock()
+    found = look(disk)["store"]
+    assert not found.is_wrong
+    assert "stop the broker first" in found.text
+
+
+def test_damage_of_the_store_is_found_by_who_reads_it(disk: RealDisk) -> None:
+    path = Path(disk.root, "store", "data.mdb")
+    path.write_bytes(path.read_bytes()[: 3 * 4096])
+    assert "store" not in look(disk, deep=False)
+    assert look(disk)["store"].is_wrong
+
+
+class SlowClock(VirtualClock):
+    """Time passes with each look at it: as if each sync took so long."""
+
+    def monotonic_s(self) -> float:
+        self.advance_ms(70)
+        return super().monotonic_s()
+
+
+def test_a_slow_or_full_disk_is_named_with_what_to_do(disk: RealDisk) -> None:
+    found = look(disk, clock=SlowClock(), limits=config.LimitsSection(disk_free_min_bytes=1 << 60))
+    assert wrong(found) == ["disk", "syncs"]
+    assert "tq purge" in found["disk"].text
+    assert "faster disk" in found["syncs"].text
+
+
+@pytest.mark.parametrize(("days", "words"), [(90, "expires in"), (10, "issue a new one"), (-1, "has expired")])
+def test_the_end_of_a_certificate(disk: RealDisk, tmp_path: Path, days: int, words: str) -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    ca = trustme.CA()
+    leaf = ca.issue_cert(
+        "n1", not_before=now - datetime.timedelta(days=5), not_after=now + datetime.timedelta(days=days, minutes=5)
+    )
+    cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+    leaf.cert_chain_pems[0].write_to_path(str(cert))
+    leaf.private_key_pem.write_to_path(str(key))
+    key.chmod(0o600)
+    found = look(disk, deep=False, tls=config.TlsSection(str(cert), str(cert), str(key)))["certificates"]
+    assert words in found.text
+    assert found.is_wrong == (days < 30)
+
+
+def test_a_restored_directory_is_healthy(tmp_path: Path) -> None:
+    disk = RealDisk(str(tmp_path / "data"))
+    restore.begin(disk, RealRandom(), "n1")
+    restore.finish(disk, RealRandom(), 1_000)
+    assert not look(disk, deep=False)["log"].is_wrong

@@ -1,0 +1,78 @@
+"""``tq certs``: what it makes is what nodes and clients take."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq.broker.server import tls
+from tq.config import Config, NodeSection, TlsSection
+
+
+def certs(folder: Path, *arguments: str) -> tuple[int, str]:
+    result = run(FakeClient(), "certs", *arguments, "--folder", str(folder), now=time.time)
+    return result.exit_code, result.stderr
+
+
+def test_nodes_and_clients_take_what_it_makes(tmp_path: Path) -> None:
+    code, told = certs(tmp_path, "ca")
+    assert code == 0
+    assert "ca.pem and ca.key, valid until 20" in told
+    assert certs(tmp_path, "issue", "n1", "--host", "broker1.example", "--host", "127.0.0.1", "--host", "::1")[0] == 0
+    assert [file.stat().st_mode & 0o077 for file in (tmp_path / "ca.key", tmp_path / "n1.key")] == [0, 0]
+    files = TlsSection(str(tmp_path / "ca.pem"), str(tmp_path / "n1.pem"), str(tmp_path / "n1.key"))
+    warnings: list[str] = []
+    tls.contexts(files, warnings.append)
+    for host in ("broker1.example", "127.0.0.1", "[::1]"):
+        tls.client_context(Config(node=NodeSection(listen=f"{host}:7379"), tls=files), warnings.append)
+    assert warnings == []
+    tls.client_context(Config(node=NodeSection(listen="broker2.example:7379"), tls=files), warnings.append)
+    assert "clients may refuse this node: Hostname mismatch" in warnings[0]
+
+
+def test_files_are_replaced_only_when_that_is_said(tmp_path: Path) -> None:
+    certs(tmp_path, "ca")
+    issue = ("issue", "n1", "--host", "a", "--days", "30")
+    certs(tmp_path, *issue)
+    first = (tmp_path / "n1.pem").read_bytes()
+    code, told = certs(tmp_path, *issue)
+    assert (code, (tmp_path / "n1.pem").read_bytes()) == (2, first)
+    assert "--replace renews it" in told
+    assert certs(tmp_path, *issue, "--replace")[0] == 0
+    assert (tmp_path / "n1.pem").read_bytes() != first
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (("n1", "--host", "a:7379"), "without a port"),
+        (("n1", "--host", "no such host"), "without a port"),
+        (("n1",), "--host"),
+        (("ca", "--host", "a"), "cannot be the name of its files"),
+        (("../n1", "--host", "a"), "cannot be the name of its files"),
+        (("n" * 65, "--host", "a"), "at most 64 characters"),
+    ],
+)
+def test_what_it_does_not_make(tmp_path: Path, arguments: tuple[str, ...], says: str) -> None:
+    certs(tmp_path, "ca")
+    code, told = certs(tmp_path, "issue", *arguments)
+    assert code == 2
+    assert says in told
+
+
+def test_without_a_signer_it_says_how_to_get_one(tmp_path: Path) -> None:
+    code, told = certs(tmp_path, "issue", "n1", "--host", "a")
+    assert code == 2
+    assert "ca.pem: No such file or directory; create a CA with tq certs ca first" in told
+    certs(tmp_path, "ca")
+    (tmp_path / "ca.key").write_text("nonsense")
+    assert "cannot sign" in certs(tmp_path, "issue", "n1", "--host", "a")[1]
+
+
+def test_programs_are_told_where_the_files_are(tmp_path: Path) -> None:
+    result = run(FakeClient(), "certs", "ca", "--folder", str(tmp_path), "-o", "json")
+    assert json.loads(result.stdout)["cert_file"] == str(tmp_path / "ca.pem")

@@ -1,0 +1,219 @@
+"""``tq config init --host``: what it writes for machines of their own is what
+brokers, and those who dial them, take."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq.config import load
+
+HOSTS = ["broker1", "broker2", "broker3"]
+EXAMPLE = Path(__file__).parents[4] / "deploy" / "config" / "three.toml"
+
+
+def init(folder: Path, *hosts: str) -> tuple[int, str]:
+    options = [host if host.startswith("--") else f"--host={host}" for host in hosts]
+    result = run(FakeClient(), "config", "init", str(folder), *options, now=time.time)
+    return result.exit_code, result.stderr
+
+
+@pytest.mark.parametrize("hosts", [["10.0.0.1"], HOSTS], ids=len)
+def test_a_broker_takes_each_folder(tmp_path: Path, hosts: list[str]) -> None:
+    assert init(tmp_path, *hosts)[0] == 0
+    for host in hosts:
+        result = run(FakeClient(), "config", "check", "--config", str(tmp_path / host / "broker.toml"))
+        assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_a_private_key_for_everybody_is_told(tmp_path: Path) -> None:
+    init(tmp_path, "10.0.0.1")
+    key = tmp_path / "10.0.0.1" / "node.key"
+    key.chmod(0o644)
+    result = run(FakeClient(), "config", "check", "--config", str(key.with_name("broker.toml")))
+    assert result.exit_code == 0
+    assert "tls.key_file" in result.stderr
+    assert "chmod 600" in result.stderr
+
+
+def test_a_cluster_for_a_trial_on_one_machine(tmp_path: Path) -> None:
+    """With TLS and keys, as it will be; nothing has to be edited."""
+    ports = ("21379", "21389", "21399")
+    code, told = init(tmp_path, *(f"127.0.0.1:{port}" for port in ports))
+    assert code == 0
+    assert "tqs://127.0.0.1:21379,tqs://127.0.0.1:21389" in "".join(told.split())
+    taken = set()
+    for port in ports:
+        file = tmp_path / f"127.0.0.1-{port}" / "broker.toml"
+        result = run(FakeClient(), "config", "check", "--config", str(file))
+        assert (result.exit_code, result.stderr) == (0, "")
+        config = load(file, {}).config
+        assert (config.tls.clients, config.auth.required) == ("true", "true")
+        assert config.node.data_dir == str(file.with_name("data"))
+        node = config.node
+        taken |= {node.listen, node.peer_listen, node.metrics_listen, config.http.listen}
+    assert len(taken) == 12
+
+
+def test_nodes_share_secret_and_admin_and_no_private_key(tmp_path: Path) -> None:
+    init(tmp_path, *HOSTS)
+    for name, count in {"secret": 1, "admin.key": 1, "ca.pem": 1, "node.key": 3, "node.pem": 3}.items():
+        assert len({(tmp_path / host / name).read_bytes() for host in HOSTS}) == count, name
+    private = {
+        path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*") if path.stat().st_mode & 0o777 == 0o600
+    }
+    assert private == {"ca.key", *(f"{host}/{name}" for host in HOSTS for name in ("secret", "admin.key", "node.key"))}
+
+
+def test_the_example_is_what_it_writes(tmp_path: Path) -> None:
+    init(tmp_path, *HOSTS)
+    assert (tmp_path / "broker1" / "broker.toml").read_text() == EXAMPLE.read_text()
+
+
+def test_the_example_of_one_node_is_usable() -> None:
+    result = run(FakeClient(), "config", "check", "--config", str(EXAMPLE.with_name("one.toml")))
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_nothing_is_replaced(tmp_path: Path) -> None:
+    init(tmp_path, *HOSTS)
+    before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    code, error = init(tmp_path, "broker3")
+    assert code == 2
+    assert "nothing was written" in error
+    assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
+
+
+def test_new_nodes_of_a_cluster_that_is_there(tmp_path: Path) -> None:
+    """What they are given fits the others, and lists all; nobody else's files change."""
+    init(tmp_path, *HOSTS)
+    before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    assert init(tmp_path, "broker4", "broker5", "--add") == (
+        0, "written; copy each folder to its machine, start the brokers there, and then: tq cluster add broker4 broker5\n"
+    )  # fmt: skip
+    assert {path: path.read_bytes() for path in before} == before
+    for name in ("secret", "admin.key", "ca.pem"):
+        assert (tmp_path / "broker4" / name).read_bytes() == (tmp_path / "broker1" / name).read_bytes()
+    file = tmp_path / "broker5" / "broker.toml"
+    result = run(FakeClient(), "config", "check", "--config", str(file))
+    assert (result.exit_code, result.stderr) == (0, "")
+    config = load(file, {}).config
+    assert [peer.id for peer in config.cluster.peers] == [*HOSTS, "broker4", "broker5"]
+    shutil.rmtree(tmp_path / "broker1")  # that node was removed
+    assert init(tmp_path, "broker6:7000", "--add")[0] == 0
+    peers = load(tmp_path / "broker6-7000" / "broker.toml", {}).config.cluster.peers
+    assert [(peer.id, peer.client) for peer in peers[-2:]] == [
+        ("broker5", "broker5:7379"), ("broker6-7000", "broker6:7000")
+    ]  # fmt: skip
+    assert "broker1" not in {peer.id for peer in peers}
+
+
+@pytest.mark.parametrize(
+    ("first", "hosts", "says"),
+    [
+        ([], ["broker4"], "no folder of a node"),
+        (["broker1"], ["broker2"], "1, 3, 5 or 7"),
+        (HOSTS, ["broker4", "broker4"], "listed twice"),
+        (HOSTS, ["broker3"], "already exists, and nothing was written: copy it to its machine, or delete it first"),
+        (HOSTS, [], "--host"),
+    ],
+)
+def test_new_nodes_that_cannot_be(tmp_path: Path, first: list[str], hosts: list[str], says: str) -> None:
+    if first:
+        init(tmp_path, *first)
+    before = sorted(tmp_path.rglob("*"))
+    code, error = init(tmp_path, *hosts, "--add")
+    assert code == 2
+    assert says in " ".join(error.split())
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_a_node_alone_has_to_know_of_the_new_ones(tmp_path: Path) -> None:
+    init(tmp_path, "broker1")
+    code, told = init(tmp_path, "broker2", "broker3", "--add")
+    assert code == 0
+    assert "broker1 needs the same cluster.peers" in told
+
+
+def test_without_the_key_of_the_ca_nothing_is_added(tmp_path: Path) -> None:
+    init(tmp_path, *HOSTS)
+    (tmp_path / "ca.key").unlink()
+    code, error = init(tmp_path, "broker4", "--add")
+    assert code == 2
+    assert "ca.key: No such file" in error
+    assert not (tmp_path / "broker4").exists()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "says"),
+    [
+        (["a", "b"], "1, 3, 5 or 7"),
+        (["a", "b", "a"], "different"),
+        (["broker1:65533"], "the port must be"),
+        (["a:1", "a:1", "b"], "different"),
+        (["../etc"], "a name or an IP address"),
+        ([".."], "a name or an IP address"),
+        (["."], "a name or an IP address"),
+    ],
+)
+def test_hosts_that_cannot_be(tmp_path: Path, hosts: list[str], says: str) -> None:
+    code, error = init(tmp_path, *hosts)
+    assert code == 2
+    assert says in " ".join(error.split())
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_nodes_on_this_machine_and_on_others(tmp_path: Path) -> None:
+    result = run(FakeClient(), "config", "init", str(tmp_path), "--nodes=3", "--host=broker1")
+    assert result.exit_code == 2
+    assert "--nodes" in result.stderr
+
+
+# ---- one becomes three -------------------------------------------------------------------------------------
+
+
+def alone(folder: Path, more: str = "") -> Path:
+    file = folder / "old" / "broker.toml"
+    file.parent.mkdir()
+    file.write_text(
+        f'[node]\nid = "n1"\nlisten = "127.0.0.1:7400"\n[leases]\ncrashes_max = 5\n[log]\nlevel = "error"\n{more}'
+    )
+    return file
+
+
+def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
+    old = alone(tmp_path)
+    code, told = init(tmp_path / "new", f"--from={old}", *HOSTS)
+    assert code == 0, told
+    assert f"n1 goes on with its data in {old.parent}/tq-data" in " ".join(told.split())
+    first, *others = (load(tmp_path / "new" / host / "broker.toml", {}).config for host in HOSTS)
+    assert (first.node.id, first.node.listen, first.log.level) == ("n1", "0.0.0.0:7400", "error")
+    assert (first.node.data_dir, first.cluster.peers[0].client) == (f"{old.parent}/tq-data", "broker1:7400")
+    assert (first.tls.clients, first.auth.required) == ("both", "elsewhere")
+    for config in others:
+        assert config.cluster.peers == first.cluster.peers
+        assert (config.takes_tls, config.asks_for_keys, config.leases.crashes_max) == (True, True, 5)
+    for host in HOSTS:
+        result = run(FakeClient(), "config", "check", "--config", str(tmp_path / "new" / host / "broker.toml"))
+        assert (result.exit_code, result.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("more", "hosts", "says"),
+    [
+        ("", ["broker1:7000", "b", "c"], "its clients know port 7400"),
+        ("", [], "--host"),
+        ("", ["a", "b", "c", "--add"], "--add"),
+        ('[tls]\nca_file = "a"\ncert_file = "b"\nkey_file = "c"', HOSTS, "--add"),
+        ('[auth]\nrequired = false\n[cluster]\npeers = [{id = "n1", peer = "127.0.0.1:1", client = "a:2"}]', HOSTS, "a key"),
+    ],
+)  # fmt: skip
+def test_a_node_that_cannot_go_on_like_that(tmp_path: Path, more: str, hosts: list[str], says: str) -> None:
+    code, error = init(tmp_path / "new", f"--from={alone(tmp_path, more)}", *hosts)
+    assert code == 2
+    assert says in " ".join(error.split())
+    assert not (tmp_path / "new").exists()

@@ -1,0 +1,87 @@
+"""tq dev: the lines for tasks that end, and the files of a cluster. How it runs is tried with real
+processes: tests/integration/cluster/test_dev.py."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.unit.cli.commands.test_events import event
+from tests.unit.cli.fake import ID, FakeClient, run
+from tq.cli.commands.dev import LINES_A_SECOND, Ends, configure
+from tq.config import load
+from tq.devserver.run import Places
+from tq.errors import ConfigError
+
+
+def told(*events: Any) -> list[str]:
+    lines: list[str] = []
+    ends = Ends(lines.append)
+    for one in events:
+        ends.add(one)
+    ends.flush()
+    return lines
+
+
+def test_a_line_for_each_task_that_ends() -> None:
+    assert told(
+        event(1, "created"),
+        event(2, "started", time=2.0),
+        event(3, "failed", time=2.25, extra=["Away", "no\ndisk"]),
+        event(4, "started", time=3.0),
+        event(5, "completed", time=5.5),
+        event(6, "dead", time=6, extra="permanent"),
+        event(7, "skipped", time=6, extra="unmet"),
+    ) == [
+        f"echo failed after 250ms: Away: no disk  {ID}",
+        f"echo completed after 2.5s  {ID}",
+        f"echo dead: permanent  {ID}",
+        f"echo skipped: unmet  {ID}",
+    ]
+
+
+def test_no_more_lines_than_somebody_reads() -> None:
+    lines = told(
+        *(event(at, "completed", time=7 + at / 10_000) for at in range(5_000)), event(9_999, "completed", time=9)
+    )
+    assert len(lines) == LINES_A_SECOND + 2
+    assert lines[LINES_A_SECOND] == f"and {5_000 - LINES_A_SECOND:,} more in that second"
+
+
+PLACES = [Places(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}", f"n{n}") for n in (1, 2, 3)]
+
+
+def test_the_files_of_a_cluster_are_made_again_and_its_secret_stays(tmp_path: Path) -> None:
+    configure(tmp_path / "new", PLACES)
+    secret = (tmp_path / "new" / "secret").read_bytes()
+    configure(tmp_path / "new", PLACES)
+    assert (tmp_path / "new" / "secret").read_bytes() == secret
+    found = load(tmp_path / "new" / "n2.toml", {}).config
+    assert (found.node.listen, found.node.peer_listen) == (PLACES[1].listen, PLACES[1].peer)
+
+
+def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: Path) -> None:
+    (tmp_path / "store").mkdir()
+    with pytest.raises(ConfigError, match="single broker"):
+        configure(tmp_path, PLACES)
+    (tmp_path / "n1.toml").touch()
+    result = run(FakeClient(), "dev", "--data", str(tmp_path))
+    assert result.exit_code == 2
+    assert "the data of a cluster" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("args", "says"),
+    [
+        (["--nodes", "2"], "one of 1, 3, 5, 7"),
+        (["--kill", "n1", "--start", "n1"], "not both"),
+        (["--kill", "n1", "--listen", "127.0.0.1:1"], "no tq dev --nodes N runs here"),
+        (["gone.py"], "there is no file gone.py"),
+    ],
+)
+def test_what_it_cannot_do(args: list[str], says: str) -> None:
+    result = run(FakeClient(), "dev", *args)
+    assert result.exit_code == 2
+    assert says in result.stderr

@@ -1,0 +1,35 @@
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.unit.cli.fake import ID, FakeClient, run
+from tq.client.operations.streams import Ear, Part, StreamPage
+
+EAR = Ear(bytes(16), ("default", ID))
+JSON = "application/json"
+
+
+def client(*pages: list[Part]) -> FakeClient:
+    left = [*(StreamPage(parts, None, EAR) for parts in pages), StreamPage([], "completed", EAR)]
+    return FakeClient(streamed=lambda *_: left.pop(0))
+
+
+@pytest.mark.parametrize(
+    ("parts", "shown"),
+    [
+        ([Part(b'"To "', JSON), Part(b'"Lisbon"', JSON)], "To Lisbon\n"),
+        ([Part(b'{"n":1}', JSON), Part(b"\xff", "image/png")], '{"n":1}\nbase64:/w==\n'),
+        ([Part(b'"\\u001b[2J"', JSON)], "\\x1b[2J\n"),
+        ([], ""),
+    ],
+)
+def test_parts_are_shown_until_the_task_has_ended(parts: list[Part], shown: str) -> None:
+    result = run(client([], parts[:1], parts[1:]), "stream", ID)
+    assert (result.stdout, result.stderr) == (shown, "the task has ended: completed\n")
+
+
+def test_programs_get_a_line_for_each() -> None:
+    result = run(client([Part(b'"a"', JSON)]), "stream", ID, "--output", "json")
+    assert json.loads(result.stdout) == {"data": {"text": '"a"'}, "content_type": JSON}

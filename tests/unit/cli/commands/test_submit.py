@@ -1,0 +1,339 @@
+"""tq submit, and what all commands do with errors."""
+
+from __future__ import annotations
+
+import errno
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cli.fake import FACTS, ID, NOW, RAW, FakeClient, run, task
+from tq.client.models import Explanation, Page, Submitted, WorkerInfo
+from tq.client.specs import After, Retry
+from tq.errors import (
+    ERRORS,
+    BatchRefused,
+    BrokerUnavailable,
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    NotLeader,
+    PermissionDenied,
+    QueueFull,
+    Unauthenticated,
+    WaitTimeout,
+)
+
+# ---- submit ----------------------------------------------------------------------------------------
+
+
+def test_submit_prints_the_id_alone() -> None:
+    client = FakeClient()
+    result = run(client, "submit", "--type", "echo", "--payload", "hello", "--brokers", "b:1", "--timeout", "5")
+    assert (result.exit_code, result.stdout, result.stderr) == (0, f"{ID}\n", "")
+    name, args, fields = client.asked[-1]
+    assert (name, args) == ("submit", ("echo", b"hello"))
+    assert fields == {"queue": "default", "tags": [], "headers": {}}
+    assert client.where == ("b:1", 5.0)
+
+
+def test_submit_hands_on_every_option() -> None:
+    client = FakeClient()
+    result = run(
+        client, "submit", "-t", "echo", "--queue", "mail", "--priority", "7", "--delay", "1.5", "--expires-in", "9s",
+        "--attempt-timeout", "3", "--deadline", "1m", "--result-ttl", "2h", "--max-attempts", "2", "--unique", "u", "--idempotency-key", "k",
+        "--tag", "a", "--tag", "b", "--header", "n=v=w", "--content-type", "text/plain", "--id", ID,
+    )  # fmt: skip
+    assert result.exit_code == 0
+    assert client.asked[-1][2] == {
+        "queue": "mail", "priority": 7, "delay": 1.5, "expires_in": 9.0, "timeout": 3.0, "deadline": 60.0,
+        "result_ttl": 7200.0,
+        "retry": Retry(max_attempts=2), "unique": "u", "idempotency_key": "k", "tags": ["a", "b"],
+        "headers": {"n": "v=w"}, "content_type": "text/plain", "id": ID,
+    }  # fmt: skip
+
+
+def test_submit_after_others() -> None:
+    client = FakeClient()
+    assert run(client, "submit", "-t", "echo", "--after", ID, "--after", f"{ID}:failure").exit_code == 0
+    assert client.asked[-1][2]["depends_on"] == [After(ID), After(ID, on="failure")]
+    result = run(client, "submit", "-t", "echo", "--after", f"{ID}:end")
+    assert (result.exit_code, "write ID, ID:failure or ID:done" in result.stderr) == (2, True)
+
+
+def test_payloads_from_files_and_pipes(tmp_path: Path) -> None:
+    file = tmp_path / "payload"
+    file.write_bytes(b"\x00\xff")
+    client = FakeClient()
+    run(client, "submit", "-t", "echo", "-p", f"@{file}")
+    run(client, "submit", "-t", "echo", "-p", "-", text="piped")
+    assert [args[1] for name, args, _fields in client.asked if name == "submit"] == [b"\x00\xff", b"piped"]
+    result = run(client, "submit", "-t", "echo", "-p", f"@{tmp_path}/missing")
+    assert result.exit_code == 1
+    assert "cannot read the payload" in result.stderr
+
+
+def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
+    return WorkerInfo(ID, "w", types, queues, 0, 1.5, 2.5, False, {}, {})
+
+
+@pytest.mark.parametrize(
+    ("args", "queue", "says"),
+    [
+        (["photos.thumbnail"], "thumbs", "submitted to queue thumbs, from which its workers take it"),
+        (["photos.thumbnail", "--queue", "thumbs"], "thumbs", ""),
+        (
+            ["photos.thumbnail", "--queue", "tumbs"],
+            "tumbs",
+            "workers that run photos.thumbnail take it from queue mail, thumbs",
+        ),
+        (
+            ["photos.thumbnail", "--id", ID],
+            "default",
+            "workers that run photos.thumbnail take it from queue mail, thumbs",
+        ),
+        (["echo"], "default", ""),
+        (["thumbnail"], "default", "workers run photos.thumbnail: did you mean that?"),
+        (["other"], "default", "no worker takes other from queue default now, so it waits"),
+    ],
+)
+def test_a_task_goes_where_its_workers_look(args: list[str], queue: str, says: str) -> None:
+    workers = [worker("photos.thumbnail", queues=("thumbs", "mail")), worker("echo", queues=("mail", "default"))]
+    client = FakeClient(workers=workers)
+    result = run(client, "submit", "-p", "{}", "-t", *args)
+    assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
+    assert client.asked[-1][2]["queue"] == queue
+    assert says in result.stderr
+    assert bool(says) == bool(result.stderr)
+
+
+def test_a_type_stays_in_the_queue_of_its_newest_task() -> None:
+    workers = [worker("photos.thumbnail", queues=("mail", "thumbs"))]
+    client = FakeClient(workers=workers, list=Page([task(queue="thumbs")], None))
+    run(client, "submit", "-p", "{}", "-t", "photos.thumbnail")
+    assert client.asked[-1][2]["queue"] == "thumbs"
+
+
+@pytest.mark.parametrize("error", [NotLeader("an election"), BrokerUnavailable("late", detail={"sent": True})])
+def test_a_task_is_submitted_though_nobody_knows_the_workers(error: Exception) -> None:
+    client = FakeClient(workers=error)
+    assert run(client, "submit", "-t", "echo").exit_code == 0
+    assert client.asked[-1][2]["queue"] == "default"
+
+
+@pytest.mark.parametrize(("typed", "number"), [("high", 225), ("Normal", 150), ("LOW", 50), ("0", 0), ("255", 255)])
+def test_priorities_by_number_and_by_band(typed: str, number: int) -> None:
+    client = FakeClient()
+    run(client, "submit", "-t", "echo", "--priority", typed)
+    assert client.asked[-1][2]["priority"] == number
+
+
+def test_a_moment_to_come() -> None:
+    client = FakeClient()
+    run(client, "submit", "-t", "echo", "--not-before", "10m")
+    assert client.asked[-1][2]["not_before"] == NOW + 600
+
+
+def test_a_moment_that_has_passed_is_told() -> None:
+    result = run(FakeClient(), "submit", "-t", "echo", "--not-before", "1970-01-02T00:00:00Z")
+    assert (result.exit_code, result.stderr) == (0, "--not-before is in the past, so the task can start at once\n")
+
+
+def test_an_id_is_taken_with_what_was_copied_along() -> None:
+    client = FakeClient()
+    run(client, "submit", "-t", "echo", "--id", f' "{ID}", ')
+    assert client.asked[-1][2]["id"] == ID
+
+
+def test_wait_prints_the_result_alone() -> None:
+    client = FakeClient()
+    result = run(client, "submit", "-t", "echo", "--wait", "--wait-timeout", "9")
+    assert (result.exit_code, result.stdout, result.stderr) == (0, "done", "")
+    assert client.asked[2] == ("wait", (ID, 3.0), {})
+    client = FakeClient()
+    run(client, "submit", "-t", "echo", "--wait-timeout", "2")
+    assert client.asked[2] == ("wait", (ID, 2.0), {})
+
+
+def test_a_result_in_json_ends_its_line_and_other_bytes_stay_as_they_are() -> None:
+    for content_type, printed in (("application/json", "7\n"), ("application/octet-stream", "7")):
+        done = task(state="completed", result=b"7", result_content_type=content_type)
+        assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait").stdout == printed
+
+
+def test_who_waits_for_long_is_told_why() -> None:
+    def wait(_id: str, timeout: float | None) -> object:
+        if timeout == 3.0:
+            raise WaitTimeout("not yet")
+        return task(state="completed", result=b"done")
+
+    client = FakeClient(wait=wait, explain=Explanation("pending: no worker is connected", FACTS))
+    result = run(client, "submit", "-t", "echo", "--wait")
+    assert (result.exit_code, result.stdout, result.stderr) == (0, "done", "pending: no worker is connected\n")
+    assert client.asked[-1] == ("wait", (ID, None), {})
+    run(client, "submit", "-t", "echo", "--wait-timeout", "9")
+    assert client.asked[-1] == ("wait", (ID, 6.0), {})
+
+
+def test_who_waits_for_a_slip_in_a_name_is_told_the_near_one() -> None:
+    facts = {**FACTS, "type": "ecoh", "has_worker": False}
+    client = FakeClient(wait=WaitTimeout("not yet"), explain=Explanation("pending: no worker is connected", facts))
+    result = run(client, "submit", "-t", "ecoh", "--wait-timeout", "9")
+    assert result.stderr.splitlines()[:2] == [
+        "no worker takes ecoh from queue default now, so it waits; workers run echo: did you mean that?",
+        "pending: no worker is connected",
+    ]  # fmt: skip
+
+
+def test_ctrl_c_before_an_answer_says_whether_a_repeat_is_safe() -> None:
+    for args, says in (
+        ([], "with --id or --idempotency-key it would be safe to run it again"),
+        (["--id", ID], "it is safe to run the same command again"),
+    ):
+        result = run(FakeClient(submit=KeyboardInterrupt()), "submit", "-t", "echo", *args)
+        assert (result.exit_code, result.stdout) == (130, "")
+        assert f"may or may not be submitted; {says}" in result.stderr
+
+
+def test_ctrl_c_names_the_task_that_goes_on() -> None:
+    result = run(FakeClient(wait=KeyboardInterrupt()), "submit", "-t", "echo", "--wait")
+    assert (result.exit_code, result.stdout) == (130, "")
+    assert f"task {ID} continues: tq status {ID} --watch" in result.stderr
+
+
+def test_wait_for_a_task_that_dies_exits_with_1_and_says_why() -> None:
+    dead = task(state="dead", reason="attempts", error=("ValueError", "bad address", "Traceback ..."))
+    result = run(FakeClient(wait=dead), "submit", "-t", "echo", "--wait")
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert f"task {ID} is dead (attempts): ValueError: bad address" in result.stderr
+    result = run(FakeClient(wait=dead), "submit", "-t", "echo", "--wait", "--output", "json")
+    assert result.exit_code == 1
+    assert json.loads(result.stdout)["state"] == "dead"
+
+
+def test_a_duplicate_is_told_beside_the_answer() -> None:
+    client = FakeClient(submit=Submitted(RAW, "duplicate", "running"))
+    result = run(client, "submit", "-t", "echo")
+    assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
+    assert "duplicate" in result.stderr
+    assert json.loads(run(client, "submit", "-t", "echo", "-o", "json").stdout) == {
+        "id": ID,
+        "outcome": "duplicate",
+        "state": "running",
+        "error": None,
+    }
+
+
+# ---- errors and exit codes -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "says"),
+    [
+        (Conflict("the id is taken"), 1, "taken"),
+        (InvalidRequest.of("priority", 999, "must be 0 to 255"), 1, "priority is 999"),
+        (QueueFull("full", retry_after=2.5), 1, "Try again in 2.5 s"),
+        (WaitTimeout("has not ended"), 1, "tq explain"),
+        (BrokerUnavailable("cannot reach b:1", detail={"sent": False}), 3, "tq dev"),
+        (BrokerUnavailable("no answer", detail={"sent": True}), 3, "no answer"),
+        (BrokerUnavailable("no answer", detail={"sent": True}), 3, "which nodes are missing: tq cluster-status"),
+        (PermissionDenied("not yours"), 4, "not yours"),
+        (Unauthenticated("it needs a key"), 4, "--api-key-file FILE"),
+        (InvalidRequest.of("brokers", "x:y", 'write "host:port"'), 2, "host:port"),
+    ],
+)
+def test_errors_have_their_exit_code_and_say_what_to_do(error: Exception, code: int, says: str) -> None:
+    result = run(FakeClient(submit=error), "submit", "-t", "echo", "--output", "json")
+    assert result.exit_code == code
+    assert result.stdout == ""
+    assert says in result.stderr
+    assert "Traceback" not in result.stderr
+
+
+EXIT_CODES = {
+    "UNAVAILABLE": 3, "NOT_LEADER": 3, "UNAUTHENTICATED": 4, "PERMISSION_DENIED": 4, "CONFIG": 2,
+}  # fmt: skip
+"""All others: 1."""
+
+
+@pytest.mark.parametrize("code", sorted(ERRORS))
+def test_each_error_there_is_has_its_exit_code(code: str) -> None:
+    error = ERRORS[code]("it is wrong")
+    result = run(FakeClient(submit=error), "submit", "-t", "echo")
+    assert (result.exit_code, result.stdout) == (EXIT_CODES.get(code, 1), "")
+    assert result.stderr.startswith("tq: it is wrong")
+
+
+def test_a_refused_batch_names_its_tasks() -> None:
+    error = BatchRefused("the batch was refused", items=[Submitted(RAW, "conflict", None)])
+    assert f"{ID} conflict" in run(FakeClient(submit=error), "submit", "-t", "echo").stderr
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        ["submit"],
+        ["submit", "-t", "echo", "--output", "xml"],
+        ["submit", "-t", "echo", "--header", "no-equals"],
+        ["submit", "-t", "echo", "--delay", "soon"],
+        ["submit", "-t", "echo", "--not-before", "tomorrow"],
+        ["submit", "-t", "echo", "--priority", "highest"],
+        ["submit", "-t", "echo", "--priority", "256"],
+        ["submit", "-t", "echo", "--no-such-option"],
+        ["submit", "-t", "echo", "stray"],
+    ],
+)
+def test_wrong_usage_exits_with_2(args: list[str]) -> None:
+    client = FakeClient()
+    result = run(client, *args)
+    assert result.exit_code == 2
+    assert client.asked == []
+
+
+def test_a_purged_task_is_told_from_one_that_never_was() -> None:
+    client = FakeClient(get=NotFound(f"task {ID} has ended and was purged", detail={"purged": True}))
+    assert "was purged" in run(client, "status", ID).stderr
+
+
+def test_interrupt_exits_with_130() -> None:
+    assert run(FakeClient(get=KeyboardInterrupt()), "status", ID).exit_code == 130
+
+
+def test_an_id_that_cannot_be_written_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who sees a failure alone submits the task once more."""
+
+    def full(*_text: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("tq.cli.commands.submit.echo", full)
+    said: list[str] = []
+    monkeypatch.setattr("tq.cli.commands.submit.say", said.append)
+    with pytest.raises(OSError, match="No space"):
+        run(FakeClient(), "submit", "-t", "echo")
+    assert said == [f"the task is submitted: {ID}"]
+
+
+@pytest.mark.parametrize("option", ["--deadline", "--expires-in"])
+def test_a_task_that_can_never_start_is_said(option: str) -> None:
+    result = run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "1s")
+    assert "it will never start" in result.stderr
+    assert run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "6s").stderr == ""
+
+
+def test_a_tag_that_is_given_twice_is_one() -> None:
+    client = FakeClient()
+    assert run(client, "submit", "-t", "echo", "--tag", "a", "--tag", "b", "--tag", "a").exit_code == 0
+    assert next(fields for verb, _args, fields in client.asked if verb == "submit")["tags"] == ["a", "b"]
+
+
+def test_a_header_has_one_value() -> None:
+    result = run(FakeClient(), "submit", "-t", "echo", "--header", "a=1", "--header", "a=2")
+    assert result.exit_code == 2
+    assert "a is given twice" in result.stderr
+
+
+def test_a_result_cannot_draw_on_a_terminal() -> None:
+    done = task(state="completed", result=b"a\x1b[2J\xff")
+    assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait", terminal=True).stdout == "a\\x1b[2J\\xff\n"
+    assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait").stdout_bytes == b"a\x1b[2J\xff"

@@ -1,0 +1,93 @@
+"""What becomes of a payload on its way from a keyboard or a file, and what is said of one that its task may refuse."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq.cli.options.payload import read
+
+PYTHON = "photos.thumbnail"
+OBJECT = '{"name": "grün"}'
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_json_is_taken_as_people_save_it(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "payload.json"
+    file.write_bytes(OBJECT.replace(" ", "\r\n").encode(encoding))
+    sent = read(f"@{file}", PYTHON, None)
+    assert (sent.data.decode(), sent.doubt) == (OBJECT.replace(" ", "\r\n"), "")
+
+
+@pytest.mark.parametrize("data", [b"\xef\xbb\xbfa;b\r\n", b"\xff\xfe\x00\x01", b"\xff\xd8\xff"])
+def test_other_files_are_sent_to_the_byte(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "payload").write_bytes(data)
+    assert read(f"@{tmp_path}/payload", "resize", None).data == data
+    assert read(f"@{tmp_path}/payload", PYTHON, "text/csv").data == data
+
+
+@pytest.mark.parametrize(
+    ("text", "type", "content_type", "says"),
+    [
+        ("{name: x}", PYTHON, None, "is not JSON (Expecting property name"),
+        ("{name: x}", "echo", None, "is not JSON"),
+        ("hello", PYTHON, None, "is not JSON"),
+        ("[1]", PYTHON, None, "not an object with the arguments"),
+        ("{", "echo", "application/json", "is not JSON"),
+        ('{"n": NaN}', PYTHON, None, "is not JSON"),
+        ("{name: x}", PYTHON, "text/plain", ""),
+        ("hello", "echo", None, ""),
+        ("", PYTHON, None, ""),
+        (OBJECT, PYTHON, None, ""),
+        ("[" * 100_000, "echo", None, "is not JSON"),
+    ],
+)
+def test_a_payload_that_cannot_fit_is_told(text: str, type: str, content_type: str | None, says: str) -> None:
+    sent = read(text, type, content_type)
+    assert sent.data == text.encode()
+    assert says in sent.doubt
+    assert bool(says) == bool(sent.doubt)
+
+
+def test_an_empty_file_is_told(tmp_path: Path) -> None:
+    (tmp_path / "empty.json").touch()
+    assert (
+        read(f"@{tmp_path}/empty.json", "echo", None).doubt == f"{tmp_path}/empty.json is empty, and so is the payload"
+    )
+
+
+def test_a_file_of_another_code_page_is_told(tmp_path: Path) -> None:
+    (tmp_path / "payload.json").write_bytes(OBJECT.encode("cp1252"))
+    assert "save it as UTF-8" in read(f"@{tmp_path}/payload.json", PYTHON, None).doubt
+
+
+def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "payload.json").write_text(OBJECT)
+    monkeypatch.chdir(tmp_path)
+    client = FakeClient()
+    result = run(client, "submit", "-t", "echo", "-p", "payload.json")
+    assert result.exit_code == 0
+    assert client.asked[-1][1] == ("echo", b"payload.json")
+    assert "write --payload @payload.json" in result.stderr
+
+
+def test_bytes_that_are_no_text_are_a_payload_and_no_name() -> None:
+    client = FakeClient()
+    typed = os.fsdecode(b"caf\xe9")
+    assert run(client, "submit", "-t", "echo", "-p", typed).exit_code == 0
+    assert client.asked[-1][1] == ("echo", b"caf\xe9")
+    client.asked.clear()
+    for args in (["list", "--type", typed], ["submit", "-t", "a", "--queue", typed], ["submit", "-t", "a", "--tag", typed], ["status", typed]):  # fmt: skip
+        result = run(client, *args)
+        assert result.exit_code == 2
+        assert r"'caf\xe9' is not UTF-8 text" in result.stderr
+    assert client.asked == []
+
+
+def test_quotes_of_a_word_processor_are_named() -> None:
+    """They look right in the line."""
+    found = read("{“name”: “x”}", "shop.mail", None)
+    assert "is not JSON: it has a typographic quote; type it again" in found.doubt

@@ -1,0 +1,116 @@
+"""What the reference of the configuration says of a setting; that it stands in
+docs/configuration.md is test_reference's."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+
+from tests.tools.docs import config_reference
+from tq import config
+
+FIELDS = {
+    (section, field.name): field
+    for section, cls in config.SECTIONS.items()
+    for field in attrs.fields(attrs.resolve_types(cls))
+}
+
+
+def row(section: str, name: str) -> list[str]:
+    part = config_reference.generated().split(f"\n## [{section}]\n")[1].split("\n## ")[0]
+    (found,) = re.findall(rf"^\| `{name}` \|.*$", part, re.MULTILINE)
+    return [cell.strip() for cell in re.split(r"(?<!\\)\|", found)[1:-1]]
+
+
+@pytest.mark.parametrize(
+    ("section", "name", "says"),
+    [
+        ("node", "id", ['`"n1"`', "string, 1 – 128 characters"]),
+        ("node", "listen", ['`"127.0.0.1:7379"`', "`host:port`"]),
+        ("node", "peer_listen", ['`"127.0.0.1:7380"`', "`host:port`"]),
+        ("node", "data_dir", ['`"tq-data"`', "directory"]),
+        ("cluster", "peers", ["none", "1, 3, 5 or 7 nodes"]),
+        ("cluster", "secret_file", ["none", "file"]),
+        ("leases", "lease_ms", ["30,000 (30s)", "integer, 200 – 86,400,000"]),
+        ("leases", "crashes_max", ["3", "integer, 1 – 1,000"]),
+        ("retention", "dead_keep_ms", ["2,592,000,000 (30d)", "integer, 0 – 316,224,000,000"]),
+        ("storage", "checkpoint_ms", ["100", "integer, 10 – 10,000"]),
+        ("storage", "sync", ['`"auto"`', '`"inline"`, `"thread"`, `"auto"`']),
+        ("limits", "disk_free_min_bytes", ["536,870,912 (512 MiB)", "integer, 0 – 1,152,921,504,606,846,976"]),
+    ],
+)  # fmt: skip
+def test_a_row(section: str, name: str, says: list[str]) -> None:
+    _key, kind, default, words = row(section, name)
+    assert [default, kind] == says
+    assert words.startswith(FIELDS[section, name].metadata["comment"])
+
+
+@pytest.mark.parametrize(("section", "name"), FIELDS)
+def test_each_setting_has_words_and_a_variable_that_sets_it(section: str, name: str) -> None:
+    field: attrs.Attribute[Any] = FIELDS[section, name]
+    key, kind, _default, words = row(section, name)
+    assert key == f"`{name}`"
+    assert kind
+    assert words.endswith((".", ")"))
+    if (section, name) == ("cluster", "peers"):
+        return  # a list of nodes is no text, so a variable cannot hold it
+    variable = f"TQ_{section}__{name}".upper()
+    values = {name: text for name, text in TLS.items() if section == "tls"} | {variable: text_of(field)}
+    loaded = config.load(None, values)
+    assert loaded.origins[f"{section}.{name}"] == variable
+
+
+TLS = {
+    "TQ_TLS__CA_FILE": "ca", "TQ_TLS__CERT_FILE": "cert", "TQ_TLS__KEY_FILE": "key",
+    "TQ_TLS__CLIENT_CERT_FILE": "cert", "TQ_TLS__CLIENT_KEY_FILE": "key",
+}  # fmt: skip
+"""All or none of a line."""
+
+
+def text_of(field: attrs.Attribute[Any]) -> str:
+    return str(field.default) or SAMPLES.get(field.name, "some:1")
+
+
+SAMPLES = {
+    "hosts": "some",
+    "origins": "https://some",
+    "proxies": "10.0.0.7",
+    "path_prefix": "/some",
+    "log_url": "https://some",
+}
+
+
+def test_each_section_says_what_it_is_for() -> None:
+    page = config_reference.generated()
+    for section, cls in config.SECTIONS.items():
+        assert cls.__doc__
+        assert f"## [{section}]\n\n{cls.__doc__.split(chr(10))[0]}" in page
+
+
+def test_a_check_without_words_is_not_passed_over() -> None:
+    @attrs.frozen
+    class Section:
+        key: str = attrs.field(default="x", validator=attrs.validators.max_len(3))
+
+    with pytest.raises(AssertionError, match="key: add what its validator takes"):
+        config_reference.kind(attrs.fields(Section).key)
+
+
+def test_the_page_has_it_between_hand_and_hand() -> None:
+    page = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
+    assert page.index("**Precedence.**") < page.index(config_reference.BEGIN)
+    assert page.index(config_reference.END) < page.index("## Health and metrics")
+
+
+def test_the_example_of_the_page_is_a_node_that_starts(tmp_path: Path) -> None:
+    page = Path(__file__).parents[3] / "docs" / "configuration.md"
+    (example,) = re.findall(r"^```toml\n(.*?)^```$", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+    file = tmp_path / "n1.toml"
+    file.write_text(example, encoding="utf-8")
+    found = config.load(file, {}).config
+    assert [peer.id for peer in found.cluster.peers] == ["n1", "n2", "n3"]
+    assert found.cluster.secret_file == str(tmp_path / "secret")

@@ -1,0 +1,108 @@
+"""Answers in terminals and pipes that lack a character, and without standard streams at all."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.unit.cli.fake import FakeClient, run
+from tq.cli import console
+from tq.cli.output import yaml_text
+
+TYPE = "grüße_😀…"
+SCRIPT = """
+from tests.unit.cli.fake import FakeClient, task
+from tq.cli import base
+from tq.client.models import Page
+import tq.cli.main as main
+app = main.new_app()
+main.prepare()
+app(obj=base.World(client=lambda *_: FakeClient(list=Page([task(type=%r)], None)), is_terminal=lambda: %r), prog_name="tq")
+"""
+
+
+def test_names_are_understood_in_a_locale_that_knows_ascii_alone() -> None:
+    """There Python makes half characters of the bytes that were typed."""
+    client = FakeClient()
+    typed = "grün".encode().decode("ascii", "surrogateescape")
+    assert run(client, "submit", "-t", typed, "--tag", typed).exit_code == 0
+    assert client.asked[-1][1:] == (("grün", b""), {"queue": "default", "tags": ["grün"], "headers": {}})
+
+
+def listed(encoding: str, *arguments: str, terminal: bool = False) -> bytes:
+    environ = {**os.environ, "PYTHONIOENCODING": encoding, "COLUMNS": "200"}
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT % (TYPE, terminal), "list", *arguments], capture_output=True, env=environ, timeout=60
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr.decode(errors="replace")
+    return done.stdout
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "latin-1", "cp1252", "utf-8"])
+def test_a_terminal_that_lacks_a_character_gets_its_nearest_or_its_code(encoding: str) -> None:
+    text = listed(encoding, terminal=True).decode(encoding)
+    assert text.splitlines()[1].startswith("0192f3c4")
+    wanted = {"ascii": r"gr\xfc\xdfe_\U0001f600...", "latin-1": r"grüße_\U0001f600...", "cp1252": r"grüße_\U0001f600…"}
+    assert wanted.get(encoding, TYPE) in text
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
+def test_documents_say_the_same_in_any_encoding(encoding: str) -> None:
+    assert json.loads(listed(encoding, "-o", "json").decode(encoding))[0]["type"] == TYPE
+    assert yaml.safe_load(listed(encoding, "-o", "yaml").decode(encoding))[0]["type"] == TYPE
+
+
+@pytest.mark.parametrize("closed", ["0<&-", "1>&-", "2>&-", "0<&- 1>&- 2>&-"])
+def test_a_closed_stream_ends_no_command(closed: str, tmp_path: Path) -> None:
+    program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
+    done = subprocess.run(
+        ["sh", "-c", f"{program} config show {closed}"], capture_output=True, text=True, timeout=60, cwd=tmp_path
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert ("node.id" in done.stdout) == ("1>&-" not in closed)
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")
+def test_a_message_that_cannot_be_written_ends_no_command() -> None:
+    program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
+    done = subprocess.run(
+        ["sh", "-c", f"{program} status 01a2 --brokers 127.0.0.1:1 2>/dev/full"], capture_output=True, timeout=60
+    )
+    assert done.returncode == 3
+
+
+def test_a_payload_from_a_closed_input_is_an_error() -> None:
+    program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
+    done = subprocess.run(
+        ["sh", "-c", f"{program} submit -t echo -p - 0<&-"], capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 1
+    assert "cannot read the payload from standard input" in done.stderr
+
+
+@pytest.mark.parametrize("text", ["1e5", "08", "0o17", "0x1F", "1.", "-.5", "+5", "1_0", "yes", "1:30", "null", "~"])
+def test_a_text_is_a_text_in_both_versions_of_yaml(text: str) -> None:
+    assert yaml_text.dump([text]) == f"- '{text}'\n"
+
+
+@pytest.mark.parametrize("value", [1, 1.5, 1e20, 1_797_559_434.124, True, None, "echo", "a.b", "0192f3c4-8b1e"])
+def test_other_values_stand_bare(value: Any) -> None:
+    text = yaml_text.dump([value])
+    assert "'" not in text
+    assert yaml.safe_load(text) == [value]
+
+
+def test_a_message_cannot_draw_on_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It may quote the error of a task."""
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    console.say("dead: \x1b[2J\rall is well")
+    assert capsys.readouterr().err == "dead: \\x1b[2J\\rall is well\n"

@@ -1,0 +1,130 @@
+"""A lent connection: what its callers have done of a call, and what is left of it when the I/O thread takes it back."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.unit.client.rig import Rig
+from tq.client.core import Call
+from tq.client.io import fast_path
+from tq.client.io.fast_path import Loan, Rest
+from tq.protocol import messages as m
+from tq.protocol.codec import encode
+
+
+class Lent:
+    """A loan, and the broker's end of its connection."""
+
+    def __init__(self) -> None:
+        self.core = Rig().core
+        self.near, self.far = socket.socketpair()
+        self.near.setblocking(False)
+        self.ended, self.ends = socket.socketpair()
+        done = self.call()
+        done.done = True
+        self.loan = Loan(self.near.fileno(), self.ended.fileno(), self.core.seen, done)
+
+    def call(self) -> Call:
+        return self.core.prepare(m.Queues, None)
+
+    def answer(self, call: Call, index: int = 5) -> bytes:
+        data = encode(m.QueuesReply(call.number + 1, index, []))
+        self.far.sendall(data)
+        return data
+
+
+@pytest.fixture
+def here() -> Iterator[Lent]:
+    made = Lent()
+    yield made
+    for sock in (made.near, made.far, made.ended, made.ends):
+        sock.close()
+
+
+def begin(here: Lent) -> tuple[Call, Any]:
+    call = here.call()
+    trip = here.loan.begin(call)
+    assert trip is not None
+    return call, trip
+
+
+def test_callers_write_and_read_one_after_the_other(here: Lent) -> None:
+    for index in (7, 6, 9):
+        call, trip = begin(here)
+        assert here.loan.begin(here.call()) is None, "one is under way"
+        here.answer(call, index)
+        here.loan.go(trip, 10_000)
+        assert here.far.recv(1_000) == call.frame
+        assert call.done
+        assert call.reply.index == index
+        assert here.core.last_index == max(7, index)
+    assert here.loan.end() is None
+    assert here.loan.begin(here.call()) is None, "it is lent no more"
+
+
+def test_what_is_taken_back_before_it_is_written_never_is(here: Lent) -> None:
+    call, trip = begin(here)
+    assert here.loan.end() == Rest(call, 0)
+    here.loan.go(trip, 0)
+    assert not call.done
+    here.far.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        here.far.recv(1)
+
+
+def test_what_is_taken_back_before_it_is_read_stays_for_the_thread(here: Lent) -> None:
+    call, trip = begin(here)
+    here.loan.go(trip, 0)
+    assert here.loan.end() == Rest(call, trip.size)
+    data = here.answer(call)
+    here.loan.go(trip, 0)
+    assert not call.done
+    assert here.near.recv(1_000) == data
+
+
+@pytest.mark.parametrize("what", ["more", "less", "another", "nonsense", "the end"])
+def test_all_but_the_answer_alone_is_left_to_the_thread(here: Lent, what: str) -> None:
+    call, trip = begin(here)
+    whole = encode(m.QueuesReply(call.number + 1, 5, []))
+    data = {
+        "more": whole + whole[:3], "less": whole[:-1], "another": encode(m.QueuesReply(call.number, 5, [])),
+        "nonsense": whole[:-1] + b"\xff", "the end": b"",
+    }[what]  # fmt: skip
+    here.far.sendall(data)
+    if not data:
+        here.far.shutdown(socket.SHUT_WR)
+    here.loan.go(trip, 10_000)
+    assert not call.done
+    assert here.loan.end() == Rest(call, trip.size, data)
+
+
+def test_a_lost_connection_is_left_to_the_thread(here: Lent) -> None:
+    here.far.close()
+    call, trip = begin(here)
+    here.loan.go(trip, 10_000)
+    assert here.loan.end() == Rest(call, 0)
+
+
+@pytest.mark.parametrize("act", ["frames", "reads"])
+def test_an_act_without_a_note_makes_the_connection_doubtful(
+    here: Lent, act: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It failed, and its caller was interrupted before he noted that."""
+    monkeypatch.setattr(fast_path, "NOTE_MS_MAX", 1)
+    call, trip = begin(here)
+    if act == "reads":
+        here.loan.go(trip, 0)
+    next(getattr(trip, act))
+    assert here.loan.end() == Rest(call, None)
+
+
+def test_in_the_child_of_a_fork_nothing_is_done(here: Lent) -> None:
+    call, trip = begin(here)
+    here.loan.forbid()
+    here.loan.go(trip, 0)
+    assert (trip.written, trip.read) == ([], [])
+    assert not call.done

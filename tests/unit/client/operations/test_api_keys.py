@@ -1,0 +1,73 @@
+"""Keys and the audit through a client, at a whole broker."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq import Conflict, InvalidRequest, InvalidState, NotFound
+from tq.auth import api_keys
+from tq.client.operations.api_keys import KeyInfo
+from tq.sim.random import SeededRandom
+from tq.testing import memory_broker
+
+
+def test_a_key_is_made_here_and_registered_there() -> None:
+    with memory_broker() as broker:
+        client = broker.client
+        made = client.create_key("ci", "app", queues=["mail.*"], expires_in=60, rate=500)
+        assert made.key is not None
+        assert api_keys.parse(made.key).id == made.id
+        assert (made.role, made.queues, made.rate, made.expires_at) == ("app", ("mail.*",), 500, made.created_at + 60)
+        assert made.key not in repr(made)
+        again = client.create_key("ci", "app", queues=["mail.*"], expires_in=60, rate=500, key=made.key)
+        assert again == made
+        with pytest.raises(Conflict):
+            client.create_key("ci", "viewer", key=made.key)
+        assert [(one.name, one.key) for one in client.list_keys()] == [("ci", None)]
+
+
+def test_rotate_and_revoke() -> None:
+    with memory_broker() as broker:
+        client = broker.client
+        made = client.create_key("ci", ["submit", "work"])
+        assert made.role == "worker"
+        other = client.rotate_key("ci")
+        assert (other.id, other.key is None or other.key == made.key) == (made.id, False)
+        assert other.old_secret_until is not None
+        assert client.rotate_key("ci", secret=other.key) == other
+        assert client.revoke_key("ci").revoked
+        with pytest.raises(NotFound):
+            client.rotate_key("ci")
+        with pytest.raises(InvalidState):
+            client.rotate_key(made.id)
+        assert [(change.what, change.outcome) for change in client.audit()] == [
+            ("key.revoke", ""), ("key.rotate", ""), ("key.rotate", ""), ("key.create", ""),
+        ]  # fmt: skip
+        assert [change.what for change in client.audit(what="key.re", limit=2)] == ["key.revoke"]
+        assert client.audit(by="ben") == client.audit(since=made.created_at + 9_999) == []
+
+
+def test_what_is_wrong_is_told_before_anything_is_sent() -> None:
+    with memory_broker() as broker:
+        client = broker.client
+        for wrong in ({"role": "boss"}, {"role": ["fly"]}, {"queues": "mail"}, {"rate": 0}, {"key": "secret"}):
+            with pytest.raises(InvalidRequest):
+                client.create_key("ci", **wrong)  # type: ignore[arg-type]
+        assert client.list_keys() == []
+
+
+def test_a_role_that_nobody_knows_yet_is_shown_as_it_is() -> None:
+    assert KeyInfo("i", "n", ("submit", "fly")).role == "submit,fly"
+
+
+def test_a_leaked_key_is_ended_by_its_text() -> None:
+    with memory_broker() as broker:
+        client = broker.client
+        made = client.create_key("ci")
+        assert client.revoke_key(f"{made.key}\n").id == made.id
+        strange = api_keys.new(SeededRandom(9))
+        with pytest.raises(NotFound, match=r"auth\.admin_key_file") as missing:
+            client.revoke_key(strange.text)
+        assert strange.id in missing.value.message
+        assert strange.text[-20:] not in missing.value.message
+        assert not [change for change in client.audit() if strange.text[-20:] in str(change)]

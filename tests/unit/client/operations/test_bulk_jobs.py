@@ -1,0 +1,101 @@
+"""Jobs by filter, with today's broker and with those of older releases; the first one lacks most of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.unit.client.fake_broker import FakeBroker
+from tests.unit.client.machine_broker import MachineBroker
+from tq import Client
+from tq.client.operations import bulk_jobs
+from tq.errors import InvalidRequest, NotFound, Unsupported, WaitTimeout
+from tq.protocol import messages as m
+
+
+class FirstRelease(MachineBroker):
+    def _answer(self, request: Any) -> m.Message:
+        if isinstance(request, m.BeginJob | m.Jobs | m.StopJob | m.DryRun):
+            raise Unsupported(f"request type {request.TYPE:#04x} is not known")
+        return super()._answer(request)
+
+
+class SecondRelease(MachineBroker):
+    def _answer(self, request: Any) -> m.Message:
+        if isinstance(request, m.DryRun) and request.undos:
+            raise Unsupported("DRY_RUN has 5 fields: this broker knows 4 of them")
+        return super()._answer(request)
+
+
+@pytest.fixture(params=[MachineBroker, SecondRelease, FirstRelease])
+def client(request: pytest.FixtureRequest) -> Iterator[Client]:
+    with FakeBroker(request.param()) as broker, Client(broker.address) as client:
+        yield client
+
+
+def test_all_live_tasks_of_a_filter_are_cancelled(client: Client) -> None:
+    ids = [client.submit("echo", queue="mail").id for _ in range(5)]
+    other = client.submit("echo").id
+    session = client.register_worker(["echo"], ["mail"])
+    session.claim()
+    told: list[int] = []
+    job = client.cancel_where(queue="mail", grace=60, progress=lambda job: told.append(job.done))
+    assert (job.verb, job.done, job.asked, job.failed, job.finished) == ("cancel", 5, 1, 0, True)
+    assert told[-1] == 5
+    assert [client.get(id).state for id in (ids[0], ids[1], other)] == ["running", "cancelled", "pending"]
+    assert client.cancel_where(queue="nobody").done == 0
+
+
+@pytest.mark.parametrize("verb", ["cancel_where", "purge_where", "retry_where"])
+def test_a_filter_that_was_not_set_does_not_mean_every_task(client: Client, verb: str) -> None:
+    with pytest.raises(InvalidRequest, match=rf"{verb}\(queue=None, type=None\) has no filter"):
+        getattr(client, verb)(queue=None, type=None)
+    assert getattr(client, verb)(queue=None, type="nothing").done == 0
+
+
+def test_a_limit_takes_the_newest(client: Client) -> None:
+    ids = [client.submit("echo").id for _ in range(5)]
+    assert client.cancel_where(limit=2).done == 2
+    assert [client.get(id).state for id in ids] == ["pending"] * 3 + ["cancelled"] * 2
+
+
+def test_a_dry_run_counts_and_changes_nothing(client: Client) -> None:
+    ids = [client.submit("echo", queue="mail").id for _ in range(5)]
+    client.cancel_many(ids[:2])
+    dry = client.dry_run("cancel", queue="mail")
+    assert (dry.verb, dry.count, dry.at_least, [info.id for info in dry.first]) == ("cancel", 3, False, ids[:1:-1])
+    assert {info.id for info in client.dry_run("retry").first} == set(ids[:2])
+    assert client.dry_run("purge", limit=1).count == 1
+    with pytest.raises(InvalidRequest, match="retry, purge, cancel"):
+        client.dry_run("drop")  # type: ignore[arg-type]
+
+
+def test_what_is_newer_is_left_alone(client: Client) -> None:
+    client.submit("echo")
+    assert client.cancel_where(as_of=1).done == client.purge_where(as_of=1).done == 0
+    assert client.cancel_where(as_of=1 << 33).done == client.retry_where(as_of=1 << 33).done == 1
+
+
+def test_a_job_goes_on_behind_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk_jobs, "POLL_MS_MIN", 60_000)
+    with FakeBroker(MachineBroker()) as broker, Client(broker.address) as client:
+        for _ in range(5):
+            client.submit("echo")
+        with pytest.raises(WaitTimeout, match="it continues") as caught:
+            client.cancel_where(timeout=59)
+        (job,) = client.jobs()
+        assert (job.operation, job.finished) == (caught.value.detail["job"], False)
+        assert job.by == client._verbs.who
+        assert client.stop_job(job.operation).end == "stopped"
+        assert client.jobs(limit=1) == [client.get_job(job.operation)]
+        with pytest.raises(NotFound):
+            client.get_job(bytes(16))
+
+
+def test_the_filter_of_a_job_asks_for_the_same_again() -> None:
+    with FakeBroker(MachineBroker()) as broker, Client(broker.address) as client:
+        job = client.purge_where(state=["dead", "expired"], created_since=5, ended_until=7.5, queue="mail")
+        assert job.filter == {"state": ["expired", "dead"], "created_since": 5, "ended_until": 7.5, "queue": "mail"}
+        assert client.purge_where(**job.filter).filter == job.filter  # type: ignore[arg-type]

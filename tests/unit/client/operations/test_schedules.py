@@ -1,0 +1,124 @@
+"""Schedules through a client, on a whole broker in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from tq import CronSpec, TaskSpec
+from tq.broker.handlers.reads import Reads
+from tq.client.operations import schedules
+from tq.errors import InvalidRequest, NotFound, QueueFull, Unsupported
+from tq.protocol import messages as m
+from tq.testing import memory_broker
+from tq.testing.in_memory import MemoryBroker
+
+START = datetime(2024, 10, 26, tzinfo=UTC)
+
+
+@pytest.fixture
+def broker() -> Iterator[MemoryBroker]:
+    with memory_broker(start=START) as broker:
+        yield broker
+
+
+def at(*moment: int) -> float:
+    return datetime(*moment, tzinfo=UTC).timestamp()  # type: ignore[arg-type, misc]
+
+
+def test_a_schedule_from_its_birth_to_its_end(broker: MemoryBroker) -> None:
+    client = broker.client
+    made = client.set_cron(
+        "report", "30 2 * * *", "report", b"x", tz="Europe/Berlin", overlap="allow", priority=200, by="ana"
+    )
+    assert (made.name, made.type, made.queue, made.by, made.by_hand) == ("report", "report", "default", "ana", True)
+    assert made.next == (at(2024, 10, 26, 0, 30), at(2024, 10, 27, 0, 30), at(2024, 10, 28, 1, 30))
+    assert (made.task.payload, made.task.priority, made.more) == (b"x", 200, {})
+    broker.advance(3 * 86_400)
+    found = client.get_cron("report")
+    assert [found] == client.crons()
+    assert (found.runs, found.last_at, found.last_state) == (3, at(2024, 10, 28, 1, 30), "pending")
+    tasks = list(client.list_all())
+    assert tasks[0].id == found.last_id
+    assert {task.created_at for task in tasks} == {*made.next}
+
+    paused = client.pause_cron("report", "holidays", by="ben")
+    assert paused.paused is not None
+    assert (paused.paused.by, paused.paused.reason, paused.next) == ("ben", "holidays", ())
+    broker.advance(3 * 86_400)
+    assert client.get_cron("report").runs == 3
+    assert client.resume_cron("report").paused is None
+    assert client.get(client.run_cron("report")).state == "pending"
+    client.remove_cron("report")
+    assert client.crons() == []
+    for gone in (client.get_cron, client.remove_cron, client.pause_cron, client.run_cron):
+        with pytest.raises(NotFound, match="no schedule 'report'"):
+            gone("report")
+
+
+def test_a_run_by_hand_that_gets_no_task_says_why(broker: MemoryBroker) -> None:
+    broker.client.set_cron("c", "@daily", "work", queue="full")
+    broker.client.set_queue("full", max_length=0)
+    with pytest.raises(QueueFull):
+        broker.client.run_cron("c")
+
+
+def test_what_makes_no_sense_is_said_in_the_words_of_the_caller(broker: MemoryBroker) -> None:
+    wrong: list[tuple[dict[str, Any], str]] = [
+        ({"tz": "Europe/Berln"}, "tz is 'Europe/Berln': must be a time zone: did you mean 'Europe/Berlin'"),
+        ({"overlap": "maybe"}, "overlap is 'maybe': must be skip, queue"),
+        ({"grace": -1}, "grace is -1: must be a number of seconds"),
+        ({"jitter": 1e9}, "jitter"),
+        ({"start": START.replace(tzinfo=None)}, "start is .*: must have a time zone"),
+        ({"idempotency_key": "k"}, "idempotency_key is 'k': does not fit"),
+        ({"priority": 256}, "priority"),
+    ]
+    for fields, said in wrong:
+        with pytest.raises(InvalidRequest, match=said):
+            broker.client.set_cron("c", "@daily", "work", **fields)
+    with pytest.raises(InvalidRequest, match="'25' is no hour"):
+        broker.client.set_cron("c", "0 25 * * *", "work")
+    with pytest.raises(InvalidRequest, match="must be a CronSpec"):
+        broker.client.set_cron_spec("nightly")  # type: ignore[arg-type]
+    assert broker.client.crons() == []
+
+
+def test_a_zone_may_be_an_object() -> None:
+    with memory_broker(start=START) as broker:
+        spec = CronSpec("c", "0 3 * * *", TaskSpec("work"), tz=ZoneInfo("Europe/Berlin"))
+        assert broker.client.set_cron_spec(spec).tz == "Europe/Berlin"
+
+
+def with_five(client: Any) -> list[str]:
+    names = [f"cron-{n}" for n in range(5)]
+    for name in names:
+        client.set_cron(name, "@daily", "t")
+    return names
+
+
+def test_all_come_in_pages_or_one_page(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = broker.client
+    names = with_five(client)
+    monkeypatch.setattr(schedules, "PAGE", 2)
+    assert [one.name for one in client.crons()] == names
+    assert [one.name for one in client.crons(limit=3)] == names[:3]
+    assert [one.name for one in client.crons(limit=3, after="cron-2")] == names[3:]
+
+
+def test_an_older_broker_is_asked_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    crons = Reads.crons
+
+    def of_0_2_0(self: Reads, asker: Any, message: m.Crons) -> None:
+        if message.limit is not None:
+            raise Unsupported("CRONS has 5 fields: this broker knows 3 of them")
+        crons(self, asker, message)
+
+    monkeypatch.setattr(Reads, "crons", of_0_2_0)
+    with memory_broker(start=START) as broker:
+        names = with_five(broker.client)
+        assert [one.name for one in broker.client.crons()] == names
+        assert [one.name for one in broker.client.crons(limit=2, after="cron-1")] == names[2:4]

@@ -1,0 +1,63 @@
+"""Blocking waits in a coroutine."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.unit.client.fake_broker import FakeBroker
+from tests.unit.client.test_sync_client import ID, TASK
+from tq import Client, InvalidState, WaitTimeout
+from tq.client.blocking_warning import handler_begins, handler_ends
+from tq.protocol import messages as m
+
+
+def answer(request: Any) -> Any:
+    match request:
+        case m.WaitTask():
+            return m.WaitReply(request.rid, 1, False, TASK)
+        case m.CancelTask():
+            return m.CancelReply(request.rid, 1, [[1, "cancelling"]])
+        case m.Subscribe():
+            return m.SubscribeReply(request.rid, 1, True)
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_who_waits_with_his_loop_is_told(backend: Any) -> None:
+    with FakeBroker(answer) as broker, Client(broker.address) as client:
+        client.events().close()  # there is a connection now: what follows has little time
+
+        async def endpoint() -> None:
+            with pytest.warns(RuntimeWarning, match=r"`await client.wait\(\)`") as told, pytest.raises(WaitTimeout):
+                client.wait(ID, 0.01)
+            assert told[0].filename == __file__
+            with client.events(timeout=0.01) as events:
+                with pytest.warns(RuntimeWarning, match="`async for event in events`") as told:
+                    assert not list(events)
+                assert told[0].filename == __file__
+            with pytest.raises(WaitTimeout):
+                client.wait(ID, 0)
+            assert not list(client.events(timeout=0))
+
+        anyio.run(endpoint, backend=backend)
+        with pytest.raises(WaitTimeout):
+            client.wait(ID, 0.01)
+
+
+def test_a_handler_is_refused() -> None:
+    with FakeBroker(answer) as broker, Client(broker.address) as client:
+        client.events().close()  # there is a connection now: what follows has little time
+
+        async def handler() -> None:
+            handler_begins()
+            with pytest.raises(InvalidState, match="blocks the event loop"):
+                client.wait(ID)
+            with pytest.raises(InvalidState, match="blocks the event loop"):
+                next(client.events())
+            with pytest.raises(WaitTimeout):
+                await anyio.to_thread.run_sync(client.wait, ID, 0.01)
+            handler_ends()
+
+        anyio.run(handler)

@@ -1,0 +1,60 @@
+"""The times that Celery's guide gives for its crontabs, and those of the schedules that tq makes of them."""
+
+from __future__ import annotations
+
+import datetime
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.schedules import crontab
+
+from tq.contrib.celery_transport.beat import expression_of
+from tq.model.cron import times
+
+NOW = datetime.datetime(2026, 2, 27, 22, 50, tzinfo=datetime.UTC)
+
+
+@pytest.fixture(scope="module")
+def app() -> Celery:
+    return Celery("crontabs", set_as_current=False)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {},
+        {"minute": 0, "hour": 0},
+        {"minute": 0, "hour": "*/3"},
+        {"minute": 0, "hour": "0,3,6,9,12,15,18,21"},
+        {"minute": "*/15"},
+        {"day_of_week": "sunday"},
+        {"minute": "*", "hour": "*", "day_of_week": "sun"},
+        {"minute": "*/10", "hour": "3,17,22", "day_of_week": "thu,fri"},
+        {"minute": 0, "hour": "*/2,*/3"},
+        {"minute": 0, "hour": "*/5"},
+        {"minute": 0, "hour": "*/3,8-17"},
+        {"minute": 0, "hour": 0, "day_of_month": "2"},
+        {"minute": 0, "hour": 0, "day_of_month": "2-30/2"},
+        {"minute": 0, "hour": 0, "day_of_month": "1-7,15-21"},
+        {"minute": 0, "hour": 0, "day_of_month": "11", "month_of_year": "5"},
+        {"minute": 0, "hour": 0, "month_of_year": "*/3"},
+        {"minute": "*/7", "hour": "*/7", "day_of_month": "*/5"},
+        {"minute": 0, "hour": 0, "day_of_week": "0,6"},
+        {"minute": 0, "hour": 0, "day_of_week": "fri-mon"},
+    ],
+    ids=str,
+)
+def test_the_same_times(app: Celery, given: dict[str, Any]) -> None:
+    schedule = crontab(**given, app=app, nowfun=lambda: NOW)
+    expression = expression_of(schedule)
+    assert expression is not None
+    ours = times(expression, "UTC")
+    theirs = moment = NOW
+    for _ in range(50):
+        last, delta, _now = schedule.remaining_delta(theirs)
+        theirs = last + delta
+        next_ms = ours.after(int(moment.timestamp() * 1000))
+        assert next_ms is not None
+        moment = datetime.datetime.fromtimestamp(next_ms / 1000, datetime.UTC)
+        assert moment == theirs, expression

@@ -1,0 +1,118 @@
+"""What becomes of Celery's addresses and messages."""
+
+from __future__ import annotations
+
+import datetime
+import uuid
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.schedules import crontab
+
+from tq.contrib.celery_clients import hidden, parse
+from tq.contrib.celery_transport.beat import expression_of
+from tq.contrib.celery_transport.delivery_queue import Inbox
+from tq.contrib.celery_transport.messages import id_of, message_of, task_of
+from tq.errors import ConfigError
+
+ID = "5f0e2c34-8a0e-4e6e-9f7b-2f5f2f1e6a10"
+TAG = "11111111-2222-4333-8444-555555555555"
+
+
+def message(priority: int | None = None, body: str = "[]", **headers: object) -> dict[str, object]:
+    properties = {"priority": priority, "delivery_tag": TAG, "delivery_info": {}}
+    return {"body": body, "headers": headers, "properties": properties}
+
+
+@pytest.mark.parametrize(
+    ("url", "brokers", "key"),
+    [
+        ("tq://a:1,b:2", "tq://a:1,b:2", None),
+        ("tq://a:1/", "tq://a:1", None),
+        ("tqs://:se%40cret@a:1,b", "tqs://a:1,b", "se@cret"),
+        ("tq://", "", None),
+        ("tqs://:secret@a:1;tqs://:secret@b:2/", "tqs://a:1,b:2", "secret"),
+    ],
+)
+def test_an_address(url: str, brokers: str, key: str | None) -> None:
+    assert parse(url) == (brokers, key)
+
+
+def test_an_address_of_something_else_does_not_show_its_password() -> None:
+    with pytest.raises(ConfigError, match=r"redis://:\*\*@a:1.* write tq://") as refused:
+        parse("redis://:secret@a:1")
+    assert "secret" not in str(refused.value)
+    assert hidden("tq://a:1") == "tq://a:1"
+    assert hidden("tq://:secret@a:1;tq://b:2") == "tq://:**@a:1;tq://b:2"
+
+
+def test_a_database_of_redis_is_a_queue_here() -> None:
+    with pytest.raises(ConfigError, match=r"leave out the /1, and set task_default_queue"):
+        parse("tq://:secret@a:1/1")
+
+
+def test_all_of_several_urls_stay_known_when_kombu_goes_on_to_the_next() -> None:
+    with Celery(broker=["tq://a:1", "tq://b:2"], set_as_current=False).connection_for_write() as connection:
+        connection.maybe_switch_next()
+        assert connection.as_uri() == "tq://a:1;tq://b:2"
+        connection.alt.clear()
+        assert connection.as_uri() == "tq://a:1;tq://b:2"
+
+
+def test_a_task_keeps_its_names() -> None:
+    eta = "2030-01-02T03:04:05+00:00"
+    task = task_of("mail", message(7, task="shop.add", id=ID, eta=eta))
+    assert (task.type, str(task.id), task.queue, task.priority) == ("shop.add", ID, "mail", 220)
+    assert task.not_before == datetime.datetime(2030, 1, 2, 3, 4, 5, tzinfo=datetime.UTC)
+    assert message_of(bytes(task.payload)) == message(7, task="shop.add", id=ID, eta=eta)
+
+
+def test_a_task_may_have_expired_when_it_is_sent() -> None:
+    late = message()
+    late["properties"]["expiration"] = "0"  # type: ignore[index]
+    assert task_of("mail", late).expires_in == 0.001
+
+
+def test_runs_of_a_task_differ_in_their_last_digits() -> None:
+    runs = [task_of("q", message(task="t", id=ID, retries=retries)).id for retries in range(300)]
+    assert len(set(runs)) == 300
+    assert {str(run)[:-4] for run in runs} == {ID[:-4]}
+    assert runs[0] == id_of(ID)
+
+
+def test_an_id_that_is_taken_or_none_becomes_a_tag() -> None:
+    assert task_of("q", message(task="t", id="nightly")).tags == ("nightly",)
+    other = task_of("q", message(task="t", id=ID), is_other=True)
+    assert (other.id, other.tags) == (uuid.uuid5(uuid.UUID(TAG), "q"), (ID,))
+
+
+@pytest.mark.parametrize(("given", "rabbitmq", "redis"), [(None, 150, 150), (0, 150, 150), (9, 240, 60), (99, 240, 60)])
+def test_priorities(given: int | None, rabbitmq: int, redis: int) -> None:
+    assert task_of("q", message(given)).priority == rabbitmq
+    assert task_of("q", message(given), "redis").priority == redis
+
+
+def test_an_event_loop_is_woken_as_long_as_there_is_something() -> None:
+    inbox: Inbox[int] = Inbox()
+    inbox.put(1)
+    assert inbox.descriptor >= 0
+    inbox.put(2)
+    assert [inbox.take(0), inbox.take(0)] == [1, 2]
+    with pytest.raises(TimeoutError):
+        inbox.take(0)
+    inbox.close()
+
+
+@pytest.mark.parametrize(
+    ("given", "expression"),
+    [
+        ({"minute": "*/15", "hour": "8-18/2", "day_of_week": "mon-fri"}, "*/15 8-18/2 * * mon-fri"),
+        ({"minute": 0, "day_of_week": "sunday"}, "0 * * * 0"),
+        ({"minute": {30, 0}, "hour": "22-2"}, "0,30 0,1,2,22,23 * * *"),
+        ({"minute": 0, "hour": 0, "day_of_month": 1, "month_of_year": "nov-feb"}, "0 0 1 1,2,11,12 *"),
+        ({"day_of_month": 1, "day_of_week": 1}, None),
+    ],
+)
+def test_the_times_of_a_schedule(given: dict[str, Any], expression: str | None) -> None:
+    assert expression_of(crontab(**given)) == expression

@@ -1,0 +1,268 @@
+"""An outbox on SQLite, and a broker in memory."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy
+import trio
+from sqlalchemy.orm import Session
+
+from tq import App, Client, InvalidRequest, group
+from tq.contrib.outbox import Relay, admin, create_tables, outbox, statements
+from tq.contrib.outbox.tables import open_database, shown
+from tq.errors import ConfigError
+from tq.testing import MemoryBroker, memory_broker
+
+app = App()
+
+
+@app.task
+def double(number: int) -> int:
+    return 2 * number
+
+
+@app.task
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@pytest.fixture
+def url(tmp_path: Path) -> str:
+    found = f"sqlite:///{tmp_path}/shop.db"
+    create_tables(found)
+    return found
+
+
+@pytest.fixture
+def connection(url: str) -> Iterator[sqlite3.Connection]:
+    connection = sqlite3.connect(url.removeprefix("sqlite:///"))
+    yield connection
+    connection.close()
+
+
+@pytest.fixture
+def broker() -> Iterator[MemoryBroker]:
+    with memory_broker() as broker:
+        broker.use(app)
+        yield broker
+
+
+def arguments(broker: MemoryBroker) -> list[bytes | None]:
+    tasks = broker.client.list(oldest_first=True).tasks
+    return [broker.client.get(task.id).payload for task in tasks]
+
+
+def rows(connection: sqlite3.Connection) -> int:
+    count: int = connection.execute("SELECT COUNT(*) FROM tq_outbox").fetchone()[0]
+    return count
+
+
+# ---- writing -------------------------------------------------------------------------------------------
+
+
+def test_a_submit_is_a_row_of_the_transaction(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    with outbox(connection):
+        handle = double.submit(1)
+        double.submit_many([(2,), (3,)])
+        broker.client.submit("echo", b"hello")
+    assert arguments(broker) == []
+    connection.commit()
+    with outbox(connection):
+        double.submit(4)
+    connection.rollback()
+    assert Relay(url, app).send() == 4
+    assert arguments(broker) == [b'{"number":1}', b'{"number":2}', b'{"number":3}', b"hello"]
+    assert rows(connection) == 0
+    broker.worker(app)
+    assert handle.result(timeout=60) == 2
+
+
+def test_workflows_are_rows_too(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    with outbox(connection):
+        handle = group(double.task(number) for number in range(1_100)).then(total).then(double).submit()
+        other = double.task(1).then(double).submit()
+    connection.commit()
+    Relay(url, app).send()
+    broker.worker(app)
+    assert other.result(timeout=60) == 4
+    assert handle.result(timeout=600) == 4 * sum(range(1_100))
+
+
+def test_what_no_broker_would_take_is_refused_in_the_transaction(
+    connection: sqlite3.Connection, broker: MemoryBroker
+) -> None:
+    with outbox(connection):
+        with pytest.raises(InvalidRequest, match="queue"):
+            broker.client.submit("echo", queue=" shop")
+        with pytest.raises(InvalidRequest, match="argument 'number'"):
+            double.submit("one")  # type: ignore[arg-type]
+    assert rows(connection) == 0
+
+
+def test_what_is_no_connection(url: str) -> None:
+    with pytest.raises(InvalidRequest, match="must be a connection of sqlite3, psycopg or Django"):
+        outbox(url)
+
+
+def test_a_block_is_of_its_thread_and_over_at_its_end(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    with outbox(connection):
+        thread = threading.Thread(target=double.submit, args=(1,))
+        thread.start()
+        thread.join()
+        with outbox(connection):
+            double.submit(2)
+        double.submit(3)
+    double.submit(4)
+    assert arguments(broker) == [b'{"number":1}', b'{"number":4}']
+    assert rows(connection) == 2
+
+
+async def test_coroutines(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    """Also one that a block has started, and that goes on behind its end."""
+    is_over = trio.Event()
+
+    async def late() -> None:
+        await is_over.wait()
+        double.submit(3)
+
+    async with trio.open_nursery() as nursery:
+        with outbox(connection):
+            await double.asubmit(1)
+            await broker.async_client.submit("echo", b"2")
+            nursery.start_soon(late)
+        is_over.set()
+    assert rows(connection) == 2
+    assert arguments(broker) == [b'{"number":3}']
+
+
+def test_sqlalchemy(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    engine = sqlalchemy.create_engine(url)
+    with Session(engine) as session, outbox(session):
+        double.submit(1)
+        session.commit()
+        double.submit(2)
+        with suppress(ArithmeticError), session.begin_nested():
+            double.submit(3)
+            raise ArithmeticError
+        session.commit()
+        double.submit(4)
+    with engine.begin() as other, outbox(other):
+        double.submit(5)
+    engine.dispose()
+    Relay(url, app).send()
+    assert arguments(broker) == [b'{"number":1}', b'{"number":2}', b'{"number":5}']
+
+
+# ---- the relay -----------------------------------------------------------------------------------------
+
+
+def submit_at(connection: sqlite3.Connection, ago_s: float, **options: Any) -> None:
+    with outbox(connection):
+        double.options(**options).submit(1)
+    connection.execute("UPDATE tq_outbox SET created_ms = created_ms - ?", (ago_s * 1000,))
+    connection.commit()
+
+
+def test_times_count_from_the_submit(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    """What was to start within a minute, and is sent after an hour, never starts."""
+    submit_at(connection, 3_600, expires_in=60)
+    Relay(url, app).send()
+    submit_at(connection, 3_600, delay=3_610, deadline=7_200)
+    Relay(url, app).send()
+    broker.advance(1)
+    assert [task.state for task in broker.client.list(oldest_first=True).tasks] == ["expired", "scheduled"]
+    broker.advance(15)
+    assert [task.state for task in broker.client.list(oldest_first=True).tasks] == ["expired", "pending"]
+
+
+def test_a_full_queue_holds_up_only_its_own(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    broker.client.set_queue("small", max_length=1)
+    with outbox(connection):
+        first = double.options(queue="small").submit(1)
+        parent = double.options(queue="small").submit(2)
+        double.options(depends_on=[parent.id]).submit(3)
+        double.submit(4)
+    connection.commit()
+    relay = Relay(url, app)
+    relay.send()
+    assert arguments(broker) == [b'{"number":1}', b'{"number":4}']
+    assert admin.report(open_database(url)).refused == 0
+    first.cancel()
+    Relay(url, app).send()
+    assert len(arguments(broker)) == 4
+    assert rows(connection) == 0
+
+
+def test_what_is_refused_stays_with_its_error(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    broker.client.submit("echo", b"other", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
+    with outbox(connection):
+        double.options(id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90").submit(1)
+        double.submit(2)
+        double.options(depends_on=["0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91"]).task(3).then(double).submit()
+    connection.commit()
+    Relay(url, app).send()
+    assert arguments(broker) == [b"other", b'{"number":2}']
+    report = admin.report(open_database(url))
+    assert [row.error.split(":")[0] for row in report.rows] == ["CONFLICT", "INVALID"]
+    assert "0 waiting; 2 refused\nrow 1: " in report.text()
+    assert admin.retry(open_database(url), 1) == 1
+    assert admin.drop(open_database(url), admin.ALL) == 1
+    assert rows(connection) == 1
+
+
+def test_what_may_have_run_is_not_sent_after_the_memory_of_brokers(
+    url: str, connection: sqlite3.Connection, broker: MemoryBroker
+) -> None:
+    """Of two that were sent two days ago brokers know one."""
+    with outbox(connection):
+        known, unknown, new = (double.submit(number) for number in range(3))
+    connection.commit()
+    data = connection.execute("SELECT * FROM tq_outbox").fetchall()
+    Relay(url, app).send()
+    broker.client.cancel(unknown.id)
+    broker.client.purge(unknown.id)
+    broker.advance(86_400 + 60)
+    connection.executemany("INSERT INTO tq_outbox VALUES (?, ?, ?, ?, ?, ?, ?, ?)", data)
+    connection.execute("UPDATE tq_outbox SET sent_ms = created_ms - 2 * 86400000 WHERE seq < 3")
+    connection.commit()
+    Relay(url, app).send()
+    (row,) = admin.report(open_database(url)).rows
+    assert row.task == unknown.id
+    assert "it may have run" in row.error
+    assert {task.id for task in broker.client.list().tasks} == {known.id, new.id}
+
+
+def test_as_a_thread(url: str, connection: sqlite3.Connection) -> None:
+    """Nobody answers: it tries again until it is over."""
+    with outbox(connection):
+        double.submit(1)
+    connection.commit()
+    with Client("127.0.0.1:1", reach=0) as client, Relay(url, client, every=0.01) as relay:
+        relay.wake()
+    assert rows(connection) == 1
+
+
+# ---- tables --------------------------------------------------------------------------------------------
+
+
+def test_databases() -> None:
+    assert "BYTEA" in statements("postgresql")[0]
+    assert shown("postgresql://tq:secret@db/shop") == "postgresql://tq:...@db/shop"
+    for wrong in ("mysql://db/shop", "shop.db", "sqlite:shop.db"):
+        with pytest.raises(ConfigError, match="unsupported database address"):
+            open_database(wrong)
+    with pytest.raises(ConfigError, match='"postgresql" and "sqlite"'):
+        statements("oracle")
+
+
+def test_a_database_without_tables(tmp_path: Path) -> None:
+    sqlite3.connect(tmp_path / "empty.db").close()
+    with pytest.raises(ConfigError, match="has no outbox"):
+        Relay(f"sqlite:///{tmp_path}/empty.db", app).run()

@@ -1,0 +1,18 @@
+"""Celery's addresses of tq."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.auth import api_keys
+from tq.contrib.celery_clients import hidden
+from tq.sim.random import SeededRandom
+
+
+@pytest.mark.parametrize("url", ["tq://:{}@a:1", "tq://{}@a:1,b:2", "tq://{}", "tq://a:1/{}", "tq://:{}@a:1;tq://{}:1"])
+def test_a_key_is_not_shown_wherever_it_was_typed(url: str) -> None:
+    key = api_keys.new(SeededRandom(7)).text
+    secret = key.rpartition("_")[2]
+    shown = hidden(url.format(key, key))
+    assert secret not in shown
+    assert shown.startswith("tq://")

@@ -1,0 +1,185 @@
+"""When schedules are due, above all on the days on which clocks are changed."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from tq.errors import InvalidRequest
+from tq.limits import DAY_MS, HOUR_MS, MINUTE_MS, TIME_MS_MAX
+from tq.model.cron import fault_of, show, times
+
+
+def ms(*moment: int) -> int:
+    return round(datetime(*moment, tzinfo=UTC).timestamp() * 1000)  # type: ignore[misc, arg-type]
+
+
+def shown(expression: str, zone: str, after_ms: int, count: int) -> list[str]:
+    found = []
+    for _ in range(count):
+        next_ms = times(expression, zone).after(after_ms)
+        assert next_ms is not None
+        assert next_ms > after_ms
+        after_ms = next_ms
+        found.append(show(after_ms, zone))
+    return found
+
+
+def test_a_skipped_time_runs_right_after_the_gap() -> None:
+    for expression in ("30 2 * * *", "0 30 2 * * *"):
+        assert shown(expression, "Europe/Berlin", ms(2024, 3, 30), 3) == [
+            "2024-03-30 02:30 CET", "2024-03-31 03:00 CEST", "2024-04-01 02:30 CEST",
+        ]  # fmt: skip
+
+
+def test_a_time_that_happens_twice_runs_once() -> None:
+    for expression in ("30 2 * * *", "0 30 2 * * *"):
+        assert shown(expression, "Europe/Berlin", ms(2024, 10, 26), 3) == [
+            "2024-10-26 02:30 CEST", "2024-10-27 02:30 CEST", "2024-10-28 02:30 CET",
+        ]  # fmt: skip
+    between_both = ms(2024, 10, 27, 1, 10)  # 02:10 for the second time
+    assert shown("30 2 * * *", "Europe/Berlin", between_both, 1) == ["2024-10-28 02:30 CET"]
+
+
+def test_elapsed_time_counts_where_there_is_a_star() -> None:
+    start_ms = ms(2024, 10, 26, 23, 59)
+    found = shown("*/15 * * * *", "Europe/Berlin", start_ms, 16)
+    assert found[3:12:4] == ["2024-10-27 02:45 CEST", "2024-10-27 02:45 CET", "2024-10-27 03:45 CET"]
+    assert times("@every 90s", "Europe/Berlin").after(ms(2024, 3, 31, 1)) == ms(2024, 3, 31, 1, 1, 30)
+
+
+CHANGES = {
+    "Europe/Berlin": [(2024, 3, 31), (2024, 10, 27)],
+    "America/New_York": [(2024, 3, 10), (2024, 11, 3)],
+    "Australia/Lord_Howe": [(2024, 4, 7), (2024, 10, 6)],  # by half an hour
+    "America/Havana": [(2024, 3, 10), (2024, 11, 3)],  # at midnight
+    "Pacific/Apia": [(2011, 12, 30)],  # a day that did not happen
+}
+EXPRESSIONS = {
+    "30 2 * * *": ({30}, {2}), "0 0 * * *": ({0}, {0}), "15 0,1,2,3 * * *": ({15}, {0, 1, 2, 3}), "*/20 1 * * *": ({0, 20, 40}, {1}),
+    "45 * * * *": ({45}, set(range(24))), "*/30 * * * *": ({0, 30}, set(range(24))),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("zone", CHANGES)
+def test_the_rules_hold_wherever_clocks_are_changed(zone: str) -> None:
+    """Against a look at each minute."""
+    place = ZoneInfo(zone)
+    for day in CHANGES[zone]:
+        begin = datetime(*day, tzinfo=UTC) - timedelta(hours=24)
+        minutes = [begin + timedelta(minutes=n) for n in range(60 * 60)]
+        walls = [minute.astimezone(place).replace(tzinfo=None) for minute in minutes]
+        for expression, (at_minute, at_hour) in EXPRESSIONS.items():
+            wanted, done = [], walls[0]
+            for minute, wall in zip(minutes[1:], walls[1:], strict=True):
+                if "*" in expression[:4]:
+                    is_due = wall.minute in at_minute and wall.hour in at_hour
+                else:  # some time that had not been shown before has come, or was jumped over
+                    fresh = [done + timedelta(minutes=n + 1) for n in range(round((wall - done).total_seconds()) // 60)]
+                    is_due = any(one.minute in at_minute and one.hour in at_hour for one in fresh)
+                    done = max(done, wall)
+                if is_due:
+                    wanted.append(minute)
+            found, after_ms = [], round(begin.timestamp() * 1000)
+            while (next_ms := times(expression, zone).after(after_ms)) is not None and next_ms <= minutes[
+                -1
+            ].timestamp() * 1000:
+                after_ms = next_ms
+                found.append(datetime.fromtimestamp(next_ms / 1000, UTC))
+            assert found == wanted, expression
+
+
+def test_rare_days_are_found() -> None:
+    assert shown("0 12 29 2 *", "UTC", ms(2026, 1, 1), 2) == ["2028-02-29 12:00 UTC", "2032-02-29 12:00 UTC"]
+    assert shown("*/30 2 29 3 *", "Europe/Berlin", ms(2020, 1, 1), 1) == ["2021-03-29 02:00 CEST"]  # 2020: not there
+    assert shown("0 9 L * *", "UTC", ms(2026, 1, 31, 10), 1) == ["2026-02-28 09:00 UTC"]
+
+
+def test_start_and_end_bound_the_times() -> None:
+    start_ms, end_ms = ms(2026, 5, 1), ms(2026, 5, 2)
+    daily = times("@daily", "UTC", start_ms, end_ms)
+    assert [daily.after(ms(2026, 1, 1)), daily.after(start_ms), daily.after(end_ms)] == [start_ms, end_ms, None]
+    every = times("@every 1h", "UTC", start_ms + 5 * MINUTE_MS, None)
+    assert every.after(start_ms + HOUR_MS) == start_ms + HOUR_MS + 5 * MINUTE_MS
+
+
+@pytest.mark.parametrize(
+    ("expression", "zone", "said"),
+    [
+        ("61 * * * *", "UTC", "'61' is no minute"),
+        ("0 0 3 * * FOO", "UTC", "'FOO' is no day of the week"),
+        ("0 3 * *", "UTC", 'must be as "0 3'),
+        ("@reboot", "UTC", "must be as"),
+        ("@every day", "UTC", '"@every 90s"'),
+        ("@every 20ms", "UTC", "whole seconds"),
+        ("0 0 30 2 *", "UTC", "there is no such day"),
+        ("@daily", "Europe/berlin", "did you mean 'Europe/Berlin'"),
+        ("@daily", "../../etc/passwd", "must be a time zone"),
+    ],
+)
+def test_what_makes_no_sense_is_refused(expression: str, zone: str, said: str) -> None:
+    with pytest.raises(InvalidRequest, match=said):
+        times(expression, zone)
+
+
+@pytest.mark.parametrize("expression", ["0 3 * * *", "* * * * *", "@every 1h", "59 23 31 12 *"])
+@pytest.mark.parametrize("zone", ["UTC", "America/New_York", "Pacific/Kiritimati"])
+def test_there_are_no_times_where_the_calendar_ends(expression: str, zone: str) -> None:
+    last_ms = ms(9999, 1, 1)
+    for moment_ms in (*range(last_ms - 3 * DAY_MS, last_ms + 3 * DAY_MS, HOUR_MS), ms(9999, 12, 31, 23), TIME_MS_MAX):
+        found_ms = times(expression, zone).after(moment_ms)
+        assert found_ms is None or (moment_ms < found_ms <= last_ms and show(found_ms, zone))
+    assert times(expression, zone, TIME_MS_MAX).after(0) is None
+
+
+@pytest.mark.parametrize(
+    ("expression", "said"),
+    [
+        ("*/90 * * * *", "'*/90' means the minute 0 alone; for every 90 minutes write \"@every 90m\""),
+        ("0 */36 * * *", 'means the hour 0 alone; for every 36 hours write "@every 36h"'),
+        ("0 0 */45 * *", 'means the day of the month 1 alone; for every 45 days write "@every 45d"'),
+        ("0 0 1 */18 *", "means the month 1 alone"),
+        ("0 0 * * */9", "means the day of the week 0 alone"),
+        ("*/90 0 0 * * *", "means the second 0 alone"),
+        ("10-20/30 * * * *", "means the minute 10 alone"),
+        ("0,5/90 * * * *", "means the minute 5 alone"),
+    ],
+)
+def test_a_step_that_is_longer_than_its_field_is_a_fault_and_runs_as_it_did(expression: str, said: str) -> None:
+    assert said in (fault_of(expression, "UTC") or "")
+    assert times(expression, "UTC").after(0) is not None
+
+
+@pytest.mark.parametrize(
+    "expression", ["*/60 * * * *", "0 */24 * * *", "*/45 9-17 * * MON-FRI", "0 0 */31 * *", "@daily", "@every 90m"]
+)
+def test_what_does_what_it_says(expression: str) -> None:
+    assert fault_of(expression, "UTC", 0, ms(2030, 1, 1)) is None
+
+
+def test_a_window_that_no_run_falls_into() -> None:
+    noon, evening = ms(2026, 5, 1, 12), ms(2026, 5, 1, 18)
+    assert "before it starts" in (fault_of("@hourly", "UTC", evening, noon) or "")
+    for expression in ("0 3 * * *", "@yearly"):
+        assert "none of its times" in (fault_of(expression, "UTC", noon, evening) or "")
+    assert fault_of("@every 5h", "UTC", noon, evening) is None
+    assert fault_of("@daily", "UTC", None, ms(1970, 1, 2)) is None, "it is over, and was right"
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("utc", "UTC"),
+        ("Berlin", "Europe/Berlin"),
+        ("america/new york", "America/New_York"),
+        ("Europe/Lodnon", "Europe/London"),
+        ("Asia/Shanghaii", "Asia/Shanghai"),
+        *[(typed, None) for typed in ("PST", "AEST", "GMT+2", "UTC+1", "Etc/GMT+15", "Europe/Lublin", "Asia/Bali")],
+    ],
+)
+def test_a_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None) -> None:
+    with pytest.raises(InvalidRequest) as raised:
+        times("@daily", typed)
+    assert raised.value.message.partition("did you mean ")[2] == (f"{meant!r}?" if meant else "")

@@ -1,0 +1,151 @@
+"""What was said of how to reach the brokers: what is wrong with it is told before anything is sent."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.certificates import Signer
+from tq.auth import api_keys
+from tq.errors import ConfigError, InvalidRequest
+from tq.net.options import Access
+from tq.sim.random import SeededRandom
+
+KEY, OTHER = (api_keys.new(SeededRandom(seed)).text for seed in (1, 2))
+
+
+@pytest.fixture(autouse=True)
+def nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
+        monkeypatch.delenv(name, raising=False)
+
+
+def test_who_says_nothing_shows_nothing() -> None:
+    access = Access("a:1")
+    assert (access.auth(), access.tls) == (None, None)
+
+
+@pytest.mark.parametrize("brokers", ["tqs://a:1,b:2", "a:1,tqs://b:2", ["tqs://a:1", "b:2"]])
+def test_one_address_with_tls_speaks_for_all(brokers: Any) -> None:
+    access = Access(brokers)
+    assert access.tls is not None
+    assert access.addresses == [("a", 1), ("b", 2)]
+
+
+@pytest.mark.parametrize(
+    ("brokers", "key"),
+    [
+        (f"tqs://:{KEY}@a:1,b:2", KEY),
+        (f"tqs://{KEY}@a:1/;tqs://:{KEY}@b:2", KEY),
+        ([f"tqs://ana:{KEY}@a:1", "b:2"], KEY),
+        ("tqs://ana:correct%20horse@a:1,b:2", "ana:correct horse"),
+        ("tqs://a:1,b:2", OTHER),
+    ],
+)
+def test_an_address_may_have_the_key(brokers: Any, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in Celery's configuration. It goes before the environment, which is of all programs."""
+    monkeypatch.setenv("TQ_API_KEY", OTHER)
+    access = Access(brokers)
+    assert access.addresses == [("a", 1), ("b", 2)]
+    assert access.auth() == ["key", key]
+    assert Access(brokers, api_key=OTHER).auth() == ["key", OTHER]
+
+
+@pytest.mark.parametrize(
+    "brokers", [f"tq://:{KEY}@a:1,tq://:{OTHER}@b", f"tq://:{KEY}@a:x", f"redis://:{KEY}@a:1", f"tq://:{KEY}x@a:1"]
+)
+def test_a_wrong_address_does_not_repeat_the_key(brokers: str) -> None:
+    with pytest.raises(InvalidRequest) as refusal:
+        Access(brokers)
+    assert KEY[-20:] not in f"{refusal.value} {refusal.value.detail}"
+
+
+def test_whoever_names_a_signer_wants_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ca_file = Signer(tmp_path).ca_file
+    assert Access("a:1", ca_file=ca_file).tls is not None
+    monkeypatch.setenv("TQ_CA_FILE", ca_file)
+    assert Access("a:1").tls is not None
+    assert Access("a:1", tls=False).tls is None
+    assert Access("tq://a:1").tls is None
+
+
+@pytest.mark.parametrize(
+    ("brokers", "more"),
+    [("tq://a:1,tqs://b:2", {}), ("tqs://a:1", {"tls": False}), ("tq://a:1", {"tls": True}), ("a:1", {"tls": False, "ca_file": "x"})],
+)  # fmt: skip
+def test_what_does_not_fit_together_is_refused(brokers: str, more: dict[str, Any]) -> None:
+    with pytest.raises(InvalidRequest):
+        Access(brokers, **more)
+
+
+def test_a_file_is_read_again_for_each_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "key"
+    file.touch(0o600)
+    file.write_text(f"{KEY}\n")
+    monkeypatch.setenv("TQ_API_KEY_FILE", str(file))
+    access = Access("a:1")
+    assert access.auth() == ["key", KEY]
+    file.write_text(f"{OTHER}\n{KEY}\n")
+    assert access.auth() == ["key", OTHER]
+    assert Access("a:1", api_key=KEY).auth() == ["key", KEY]
+    monkeypatch.setenv("TQ_API_KEY", KEY)
+    assert Access("a:1").auth() == ["key", KEY]
+
+
+def test_a_secret_that_somebody_chose_is_shown_as_it_is(tmp_path: Path) -> None:
+    file = tmp_path / "ana.key"
+    file.touch(0o600)
+    file.write_text("ana:richtig großes Pferd\n", encoding="utf-8")
+    assert Access("a:1", api_key=file).auth() == ["key", "ana:richtig großes Pferd"]
+    assert Access("a:1", api_key="ana:correct horse").auth() == ["key", "ana:correct horse"]
+
+
+def test_what_is_wrong_is_told_at_once(tmp_path: Path) -> None:
+    with pytest.raises(InvalidRequest, match="wrong or missing character") as told:
+        Access("a:1", api_key=KEY[:-1] + "x")
+    assert KEY[16:-1] not in str(told.value)
+    file = tmp_path / "key"
+    with pytest.raises(ConfigError, match="cannot be read: No such file"):
+        Access("a:1", api_key=file)
+    file.write_text("secret")
+    with pytest.raises(InvalidRequest, match=r"/key: .* not a tq key"):
+        Access("a:1", api_key=file)
+    with pytest.raises(ConfigError, match="no PEM certificate"):
+        Access("a:1", ca_file=file)
+    with pytest.raises(ConfigError, match="cannot be read"):
+        Access("a:1", ca_file=tmp_path / "gone")
+
+
+def test_a_file_that_everybody_can_read_is_taken_with_a_warning(tmp_path: Path) -> None:
+    file = tmp_path / "ci.key"
+    file.write_text(KEY)
+    file.chmod(0o644)
+    with pytest.warns(UserWarning, match="every user of this machine: chmod 600"):
+        access = Access("a:1", api_key=file)
+    assert access.auth() == ["key", KEY]
+    file.chmod(0o640)
+    assert Access("a:1", api_key=file).auth() == ["key", KEY]
+
+
+def test_a_key_as_somebody_has_saved_it(tmp_path: Path) -> None:
+    file = tmp_path / "key"
+    file.touch(0o600)
+    for data in (f"{KEY}\n".encode(), f'"{KEY}"\r\n'.encode("utf-8-sig"), f"{KEY}\r\n".encode("utf-16")):
+        file.write_bytes(data)
+        assert Access("a:1", api_key=file).auth() == ["key", KEY]
+    assert Access("a:1", api_key=f"'{KEY}'").auth() == ["key", KEY], "as docker takes it from its file of variables"
+
+
+def test_a_key_that_can_be_read_only_once() -> None:
+    """``--api-key-file <(pass show tq)`` is a pipe."""
+    reader, writer = os.pipe()
+    os.write(writer, f"{KEY}\n".encode())
+    os.close(writer)
+    try:
+        access = Access("a:1", api_key=Path(f"/dev/fd/{reader}"))
+        assert access.auth() == access.auth() == ["key", KEY]
+    finally:
+        os.close(reader)

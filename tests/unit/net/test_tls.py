@@ -1,0 +1,191 @@
+"""Clients and workers over TLS, on real sockets: everything as in the clear, and one
+sentence for each thing that does not fit."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.support.certificates import Signer
+from tests.unit.client.fake_broker import FakeBroker, created
+from tq import AsyncClient, Client
+from tq.auth import api_keys
+from tq.errors import ConfigError, TqError
+from tq.net.options import Access
+from tq.net.tls import Tls
+from tq.protocol import messages as m
+from tq.protocol.addresses import parse_one
+from tq.protocol.peer import Lost
+from tq.sim.random import SeededRandom
+from tq.worker.session.connection import dial
+from tq.worker.session.dns import Names
+from tq.worker.session.heartbeats import Wire
+
+KEY = api_keys.new(SeededRandom(1)).text
+PAYLOAD = bytes(range(256)) * 40_000  # more than a socket takes at once
+
+
+@pytest.fixture(scope="module")
+def signer(tmp_path_factory: pytest.TempPathFactory) -> Signer:
+    return Signer(tmp_path_factory.mktemp("signer"))
+
+
+def answer(request: Any) -> Any:
+    """Also what comes in many records."""
+    return m.StatsReply(request.rid, 1, {"x": PAYLOAD}) if isinstance(request, m.Stats) else created(request)
+
+
+def certified(signer: Signer, *hosts: str, **more: Any) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*signer.pair(*(hosts or ("127.0.0.1",)), **more))
+    return context
+
+
+def blocking(brokers: str, **more: Any) -> None:
+    with Client(brokers, timeout=20, **more) as client:
+        for payload in (b"x", PAYLOAD, b"y"):
+            assert client.submit("echo", payload).outcome == "created"
+        assert client.stats() == {"x": PAYLOAD}
+
+
+async def _submits(brokers: str, **more: Any) -> None:
+    async with AsyncClient(brokers, timeout=20, **more) as client:
+        for payload in (b"x", PAYLOAD, b"y"):
+            assert (await client.submit("echo", payload)).outcome == "created"
+        assert await client.stats() == {"x": PAYLOAD}
+
+
+def on(backend: str) -> Callable[..., None]:
+    return lambda brokers, **more: anyio.run(partial(_submits, brokers, **more), backend=backend)
+
+
+def worker(brokers: str, **more: Any) -> None:
+    """Both of its connections."""
+    access, address = Access(brokers, **more), parse_one(brokers.removeprefix("tqs://"))
+
+    async def talk() -> None:
+        connection = await dial(address, access, Names())
+        try:
+            await connection.greet("w")
+            connection.send([m.SubmitTask(1, [PAYLOAD])])
+            async with anyio.create_task_group() as group:
+                group.start_soon(connection.drain_output)
+                assert await connection.read() == [m.SubmitReply(1, 10, [0])]
+                group.cancel_scope.cancel()
+        finally:
+            connection.close()
+
+    anyio.run(talk, backend="trio")
+    wire = Wire(address, access, "w", 20.0, Names())
+    assert wire.ask(20.0, m.SubmitTask(1, [PAYLOAD])) == m.SubmitReply(1, 10, [0])
+    wire.close()
+
+
+WAYS = [blocking, on("trio"), on("asyncio"), worker]
+each_way = pytest.mark.parametrize("way", WAYS, ids=["blocking", "trio", "asyncio", "worker"])
+
+
+@each_way
+def test_requests_and_a_key_over_tls(signer: Signer, way: Callable[..., None]) -> None:
+    with FakeBroker(answer, tls=certified(signer)) as broker:
+        way(f"tqs://{broker.address}", ca_file=signer.ca_file, api_key=KEY)
+        assert broker.auths == [["key", KEY]] * (2 if way is worker else 1)
+
+
+@each_way
+def test_a_key_in_plain_text_on_this_machine(way: Callable[..., None]) -> None:
+    with FakeBroker(answer) as broker:
+        way(broker.address, api_key=KEY)
+        assert set(map(tuple, broker.auths)) == {("key", KEY)}
+
+
+@each_way
+@pytest.mark.parametrize(
+    ("case", "told"),
+    [
+        ("signer", "is not signed by a known CA: name the CA certificate of the cluster"),
+        ("expired", "has expired: issue a new one"),
+        ("host", "is for another host"),
+        ("plain", "does not use TLS: leave out tqs://"),
+    ],
+)
+def test_what_does_not_fit_is_told_at_once(
+    signer: Signer, tmp_path: Path, way: Callable[..., None], case: str, told: str
+) -> None:
+    more = {"not_after": datetime(2020, 1, 1, tzinfo=UTC)} if case == "expired" else {}
+    tls = None if case == "plain" else certified(signer, "elsewhere.test" if case == "host" else "127.0.0.1", **more)
+    ca_file = Signer(tmp_path).ca_file if case == "signer" else signer.ca_file
+    with FakeBroker(answer, tls=tls) as broker, pytest.raises(ConfigError, match=rf"{broker.address}.* {told}"):
+        way(f"tqs://{broker.address}", ca_file=ca_file, api_key=KEY)
+    assert broker.auths == [], "the key was not sent"
+
+
+@pytest.mark.parametrize("scheme", ["tqs", "tq"])
+def test_the_port_of_a_web_server_is_told_from_a_broker(scheme: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def serve() -> None:
+            with suppress(OSError):
+                while True:
+                    visitor = server.accept()[0]
+                    visitor.recv(10_000)
+                    visitor.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
+                    visitor.close()
+
+        threading.Thread(target=serve, daemon=True).start()
+        brokers = f"{scheme}://127.0.0.1:{server.getsockname()[1]}"
+        with Client(brokers, timeout=0.5) as client, pytest.raises(TqError, match="perhaps the web UI") as caught:
+            client.stats()
+        assert "is a broker running there" not in str(caught.value)
+        server.shutdown(socket.SHUT_RDWR)
+
+
+def test_a_signer_that_is_replaced_is_known_from_the_next_connection_on(signer: Signer, tmp_path: Path) -> None:
+    """Also where somebody is just writing the file."""
+    ca_file = tmp_path / "ca.pem"
+    ca_file.write_text(Path(Signer(tmp_path).ca_file).read_text())
+    access = Access("tqs://127.0.0.1:1", ca_file=ca_file)
+    with FakeBroker(answer, tls=certified(signer)) as broker:
+        for text, is_known in (("", False), (Path(signer.ca_file).read_text(), True), ("half", True)):
+            ca_file.write_text(text)
+            try:
+                Wire(parse_one(broker.address), access, "w", 20.0, Names()).close()
+            except Lost:
+                assert not is_known
+            else:
+                assert is_known
+
+
+def test_heartbeats_say_the_same(signer: Signer, tmp_path: Path) -> None:
+    with FakeBroker(answer, tls=certified(signer)) as broker, pytest.raises(Lost, match="not signed by a known CA"):
+        Wire(parse_one(broker.address), Access("x", ca_file=Signer(tmp_path).ca_file), "w", 20.0, Names())
+
+
+def test_the_port_of_the_nodes_is_told_from_that_of_clients(signer: Signer) -> None:
+    tls = certified(signer)
+    tls.load_verify_locations(signer.ca_file)
+    tls.verify_mode = ssl.CERT_REQUIRED  # as it is among nodes
+    ends = socket.socketpair()
+    for end in ends:
+        end.setblocking(False)
+    server = tls.wrap_socket(ends[0], server_side=True, do_handshake_on_connect=False)
+    client = Tls(signer.ca_file).wrap(ends[1], ("127.0.0.1", 7380))
+    with server, client:
+        for end in (client, server):
+            with pytest.raises(ssl.SSLWantReadError):
+                end.do_handshake()
+        client.do_handshake()  # all is well, it thinks
+        with pytest.raises(ssl.SSLError, match="did not return a certificate"):
+            server.do_handshake()
+        with pytest.raises(ConnectionError, match="dial the one for clients"):
+            client.recv(1)

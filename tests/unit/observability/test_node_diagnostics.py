@@ -1,0 +1,160 @@
+"""The nodes of a cluster in words: what each is, and the line to type where one is wrong."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tq.observability.node_diagnostics import headline, problems, standing
+from tq.raft.log.damage_messages import emptied_text
+
+GIB = 1 << 30
+DOWN = {"reachable": False, "reason": "Connection refused"}
+
+
+def copy(
+    here: int = 0, whole: int | None = 10, speed: int | None = None, log: int = 0, left_s: int | None = None
+) -> Any:
+    return {
+        "bytes": here, "of_bytes": whole, "bytes_per_s": speed, "log_bytes_per_s": log,
+        "left_ms": None if left_s is None else left_s * 1000, "is_slow": log > (speed or 0),
+    }  # fmt: skip
+
+
+def cluster(*standings: str, **more: dict[str, Any]) -> dict[str, Any]:
+    """n1, n2 and so on. more: by node, fields of it."""
+    nodes: list[dict[str, Any]] = []
+    for number, one in enumerate(standings, 1):
+        joining = None if one in ("votes", "leaves") else True
+        node = {"id": f"n{number}", "reachable": True, "standing": one, "joining": joining}
+        nodes.append(node | more.get(f"n{number}", {}))
+    return {"cluster": {"name": "tq", "leader": "n1", "term": 3, "answered_by": "n1"}, "may_lose": 1, "nodes": nodes}
+
+
+@pytest.mark.parametrize(
+    ("node", "said"),
+    [
+        ({"standing": "votes"}, ""),
+        ({}, ""),
+        ({"standing": "spare", "copy": None}, "a spare, without a vote"),
+        (
+            {"standing": "joins", "copy": copy(whole=None)},
+            "votes when it is up to date: the leader is preparing a snapshot",
+        ),
+        (
+            {"standing": "joins", "copy": copy(GIB, 3 * GIB + GIB // 2, left_s=125)},
+            "votes when it is up to date: has 1.0 of 3.5 GiB, about 2\xa0min left",
+        ),
+        ({"standing": "votes", "copy": copy(70, 900)}, "has 70 of 900 bytes"),
+    ],
+)
+def test_what_a_node_is(node: dict[str, Any], said: str) -> None:
+    assert standing(node) == said
+
+
+THREE = ("votes", "votes", "votes")
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "command"),
+    [
+        (cluster(*THREE, n3=DOWN), "node_down", "tq cluster add NODE"),
+        (cluster(*THREE, "votes", "votes", n3=DOWN), "node_down", "tq cluster remove n3"),
+        (cluster(*THREE, "spare", n3=DOWN), "node_down", "tq cluster remove n3"),
+        (cluster(*THREE, n3={**DOWN, "reason": emptied_text("n3")}), "node_down", "tq cluster add n3"),
+        (cluster(*THREE, "spare", "spare", n3=DOWN, n4={"copy": copy()}), "node_down", "tq cluster remove n3"),
+        (cluster(*THREE, "spare", n4=DOWN), "node_down", "tq cluster remove n4"),
+        (cluster("votes", "votes"), "even", "tq cluster add NODE"),
+        (cluster(*THREE, "spare", n4={"copy": copy(speed=1, log=2)}), "slow_copy", "tq cluster remove n4"),
+        (cluster(*THREE, n1={"listed": ["n1", "n2"]}), "peers", ""),
+        (cluster("removed", *THREE), "removed", "tq cluster-status"),
+    ],
+)
+def test_the_line_to_type(status: dict[str, Any], code: str, command: str) -> None:
+    (problem,) = problems(status)
+    assert (problem.code, problem.command) == (code, command)
+
+
+def test_a_cluster_with_a_spare_or_a_change_under_way_is_well() -> None:
+    assert list(problems(cluster(*THREE, "spare"))) == []
+    assert list(problems(cluster("votes", "leaves", "votes", "votes"))) == []
+
+
+def test_who_waits_is_added_by_one_line() -> None:
+    new = {"reachable": True, "reason": None, "peer": "n4:7380", "address": "n4:7379", "version": "0.3.0"}
+    lost = new | {"id": "n6", "reachable": False, "reason": "silence"}
+    known = {"newcomers": [{"id": "n4", **new}, {"id": "n5", **new}, lost]}
+    ready, away, down = problems(cluster(*THREE, n1=known, n3=DOWN))
+    assert (str(ready), ready.command) == ("n4 and n5 wait to be added to the cluster", "tq cluster add n4 n5")
+    assert str(away).startswith("n6 waits to be added, but says that it listens at n4:7380, where it cannot be reached")
+    assert down.command == "tq cluster add n4 n5"
+
+
+def test_a_new_node_waits_for_a_voter_that_is_away() -> None:
+    _, joins, _ = problems(cluster(*THREE, "joins", "joins", n3=DOWN))
+    assert joins.text.endswith("when n3 can be reached, or was removed")
+
+
+def test_who_is_sent_a_copy_is_not_down() -> None:
+    """Its answers wait behind that."""
+    assert list(problems(cluster(*THREE, "spare", n4=DOWN | {"copy": copy()}))) == []
+
+
+def test_how_fast_who_does_not_keep_up_is() -> None:
+    slow = copy(speed=GIB // 1024, log=3 * GIB // 1024)
+    (problem,) = problems(cluster(*THREE, "joins", "joins", n4={"copy": slow}, n5={"standing": "spare"}))
+    assert problem.text == "cannot catch up: it receives 1.0 MiB/s, and the log grows by 3.0 MiB/s"
+
+
+def test_all_files_that_differ_are_told_once() -> None:
+    old = {"listed": ["n1", "n2"]}
+    (problem,) = problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
+    assert "on n1 and n2" in problem.text
+    assert problem.action == "list n1, n2 and n3 there"
+    waits = {"id": "n9", "reachable": True, "reason": None}
+    told = problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
+    assert [problem.code for problem in told] == ["waiting"]
+
+
+def test_only_those_that_vote_are_a_majority() -> None:
+    """n3 is down and so are two that follow: the rest accepts work."""
+    assert "n1 leads term 3" in headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
+    assert "NO MAJORITY, 1 of 3 nodes" in headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
+    assert "n1 was REMOVED" in headline(cluster("removed", *THREE))
+
+
+def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
+    found = problems(cluster(*THREE, n2=DOWN, n3=DOWN))
+    assert {problem.command for problem in found if problem.code == "node_down"} == {"tq restore --help"}
+
+
+def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
+    (problem,) = problems(cluster("votes", n1={"listed": ["n1", "n2", "n3"]}))
+    assert "n2 and n3" in problem.text
+    assert problem.action != "list n1 there"
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason", "command"),
+    [
+        ("empty", "any wording", "tq cluster add n3"),
+        ("duplicate", emptied_text("n3"), "tq cluster-status"),
+        ("other", emptied_text("n3"), "tq cluster add NODE"),
+    ],
+)
+def test_the_kind_of_a_rejection_decides_the_advice(kind: str, reason: str, command: str) -> None:
+    way = {"peers": {"n3": {"refused": reason, "refused_kind": kind}}}
+    (problem,) = problems(cluster(*THREE, n1=way, n3={**DOWN, "reason": reason}))
+    assert problem.command == command
+
+
+def test_a_node_that_another_member_reaches_is_not_offered_for_removal() -> None:
+    (problem,) = problems(cluster(*THREE, "spare", n2={"peers": {"n3": {"reachable": True}}}, n3=DOWN))
+    assert (problem.code, problem.command) == ("node_down", "tq cluster-status")
+
+
+@pytest.mark.parametrize("partner", [DOWN, {"copy": copy()}])
+def test_a_new_node_names_the_partner_that_it_waits_for(partner: dict[str, Any]) -> None:
+    joining, _ = problems(cluster(*THREE, "joins", "joins", n5=partner))
+    assert (joining.about, "n5" in joining.text) == ("n4", True)

@@ -1,0 +1,169 @@
+"""A name with another data directory. Lists of voters alone are in test_members.py, whole
+groups in tests/simulation/cluster/test_lost_disks.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.raft.rig import journal_on
+from tests.unit.raft.scripted_peers import Desk
+from tq.errors import Backpressure, InvalidRequest
+from tq.raft.log import voter_lists
+from tq.raft.log.journal import Journal
+from tq.raft.log.voter_lists import Admission, Voters
+from tq.raft.membership.changes import Voting
+from tq.raft.messages import Ack, PreVoteReply, Vote, encode
+from tq.sim.disk import SimDisk
+
+OLD = {name: name.encode() * 8 for name in ("n1", "n2", "n3")}
+NEW = b"n" * 16
+
+
+def voting_on(journal: Journal) -> Voting:
+    return Voting("n1", ("n1", "n2", "n3"), journal, OLD)
+
+
+@pytest.fixture
+def journal() -> Journal:
+    journal = journal_on(SimDisk())
+    journal.set_term(1, "n1")
+    return journal
+
+
+def append(journal: Journal, payload: bytes) -> int:
+    journal.append(payload, journal.last_index + 1, 1)
+    journal.sync()
+    return journal.last_index
+
+
+def test_a_list_with_directories_comes_back_and_an_entry_names_itself():
+    admitted = {"a": Admission(b"a" * 16, 0), "b": Admission(NEW, 3)}
+    payload = voter_lists.encode(["a"], admitted, "b")
+    assert voter_lists.decode(payload, 9) == Voters(9, ("a",), {**admitted, "b": Admission(NEW, 9)})
+    assert voter_lists.decode(payload, 9).joining == ["b"]
+    voters = Voters(7, ("a", "b"), admitted)
+    assert voter_lists.unpack(voter_lists.pack(voters)) == voters
+    for seat in (b"short", [b"short", 0], [NEW, 10], [NEW, -1], [NEW, "x"], [NEW]):
+        with pytest.raises(ValueError):
+            voter_lists.decode(b"\x01\xff" + voter_lists.cbor.dumps([["a"], {"b": seat}]), 9)
+
+
+def next_list(voting: Voting, committed_index: int, *, waits: bool) -> bytes | None:
+    step = voting.next_step(committed_index, waits=waits, is_ready=lambda _: False, is_away=lambda _: False)
+    return None if step is None else voter_lists.encode(step.voters, step.admitted)
+
+
+def test_a_replacement_is_two_lists_and_the_second_waits_until_the_first_is_committed(journal):
+    voting = voting_on(journal)
+    assert next_list(voting, 1, waits=False) is None
+    first = append(journal, voting.replace("n2", NEW, 1, waits=False))
+    assert voting.take()
+    assert (voting.voters, voting.joining, voting.admitted["n2"]) == (("n1", "n3"), ["n2"], Admission(NEW, first))
+    assert next_list(voting, first - 1, waits=False) is None
+    assert next_list(voting, first, waits=True) is None
+    with pytest.raises(Backpressure):
+        voting.replace("n3", NEW, first, waits=False)
+    with pytest.raises(Backpressure):
+        voting.change(["n1"], first, waits=False)
+    payload = next_list(voting, first, waits=False)
+    assert payload is not None
+    append(journal, payload)
+    assert voting.take()
+    assert (voting.voters, voting.joining, voting.admitted["n2"]) == (("n1", "n2", "n3"), [], Admission(NEW, first))
+    journal.truncate_from(first)
+    assert voting.take()
+    assert voting.admitted["n2"] == Admission(OLD["n2"], 0)
+
+
+@pytest.mark.parametrize(("name", "why"), [("n1", "this one leads"), ("n9", "one of n1, n2, n3"), ("", "one of")])
+def test_who_cannot_be_replaced(journal, name, why):
+    with pytest.raises(InvalidRequest, match=why):
+        voting_on(journal).replace(name, NEW, 1, waits=False)
+
+
+def test_of_two_none_is_replaced(journal):
+    voting = Voting("n1", ("n1", "n2"), journal, {id: OLD[id] for id in ("n1", "n2")})
+    with pytest.raises(InvalidRequest, match="a group of 3 or more"):
+        voting.replace("n2", NEW, 1, waits=False)
+
+
+def test_who_is_added_is_known_by_its_directory(journal):
+    voting = voting_on(journal)
+    with pytest.raises(InvalidRequest, match="the data directory of n4 must be known"):
+        voting.change(["n1", "n2", "n3", "n4"], 1, waits=False)
+    index = append(journal, voting.change(["n1", "n2", "n3", "n4"], 1, waits=False, incarnation=NEW))
+    voting.take()
+    assert voting.admitted["n4"] == Admission(NEW, index)
+    append(journal, voting.change(["n1", "n2", "n3"], index, waits=False))
+    voting.take()
+    assert (voting.joining, sorted(voting.admitted)) == ([], ["n1", "n2", "n3"])
+
+
+def test_a_group_takes_nine_members(journal):
+    voting = voting_on(journal)
+    for number in range(4, 10):
+        index = append(journal, voting.add(f"n{number}", NEW, (), {}, journal.last_index, waits=False))
+        voting.take()
+    with pytest.raises(
+        InvalidRequest, match="the cluster has 9 members and takes no more: before you add n10, let one go"
+    ):
+        voting.add("n10", NEW, (), {}, index, waits=False)
+
+
+def test_an_answer_counts_from_the_directory_in_force_alone(journal):
+    voting = voting_on(journal)
+    assert voting.counts("n2", OLD["n2"])
+    assert not voting.counts("n2", NEW)
+    assert not voting.counts("n2", None)
+    assert not voting.counts("n1", OLD["n1"])
+    first = append(journal, voting.replace("n2", NEW, 1, waits=False))
+    voting.take()
+    assert not voting.counts("n2", OLD["n2"])
+    assert not voting.counts("n2", NEW)
+    append(journal, next_list(voting, first, waits=False) or b"")
+    voting.take()
+    assert voting.counts("n2", NEW)
+    assert not voting.counts("n2", OLD["n2"])
+
+
+def test_only_what_is_committed_rules_a_directory_out(journal):
+    voting = voting_on(journal)
+    old = OLD["n2"]
+    assert voting.refusal("n2", old, 0, 1) is None
+    assert "than when the cluster was formed" in (voting.refusal("n2", NEW, 0, 1) or "")
+    assert voting.refusal("n2", NEW, 5, 1) is None, "a later entry may admit it"
+    assert voting.refusal("n9", NEW, 0, 1) is None
+    first = append(journal, voting.replace("n2", NEW, 1, waits=False))
+    voting.take()
+    assert voting.refusal("n2", old, 0, 1) is None, "the list may be cut away"
+    assert voting.refusal("n2", NEW, first, 1) is None
+    assert f"which entry {first} of the log admits" in (voting.refusal("n2", old, 0, first) or "")
+    assert voting.refusal("n2", NEW, first, first) is None
+    assert voting.refusal("n2", b"x" * 16, first, first) is not None
+
+
+def test_a_lost_directory_is_told_from_a_rebuilt_one_where_the_cluster_was_restored(journal):
+    """There the list says of all nodes by which entry they came."""
+    begun = append(journal, voter_lists.encode(OLD, {id: Admission(disk, 1) for id, disk in OLD.items()}))
+    voting = voting_on(journal)
+    assert "than when the cluster was formed" in (voting.refusal("n2", NEW, 0, begun) or "")
+    append(journal, voting.replace("n2", NEW, begun, waits=False))
+    voting.take()
+    assert "was rebuilt on another data directory" in (voting.refusal("n2", OLD["n2"], 0, journal.last_index) or "")
+
+
+def test_answers_of_another_directory_are_dropped_and_it_is_told_when_others_may_count():
+    desk = Desk(founders=OLD)
+    told: list[int] = []
+    desk.node.voting.on_change = lambda: told.append(desk.node.committed.index)
+    for answer in (Vote(1), Ack(1, 1, 1, 0, 1), PreVoteReply(1, 1, True)):
+        desk.node.receive("n2", encode(answer), NEW)
+    assert desk.node.strangers == 3
+    desk.node.receive("n2", encode(Vote(1)), OLD["n2"])
+    assert (desk.node.strangers, told) == (3, [])
+
+
+def test_the_last_one_cannot_go(journal):
+    voting = Voting("n1", ("n1",), journal, {"n1": OLD["n1"]})
+    with pytest.raises(InvalidRequest, match="cannot remove n1: it is the only node"):
+        voting.let_go("n1", 1, waits=False)

@@ -1,0 +1,110 @@
+"""The next list of members, from who is wanted, up to date and away."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from tq.raft.log.voter_lists import Admission, Standing
+from tq.raft.membership import reconciler
+from tq.raft.membership.reconciler import Step, next_step
+
+VOTES, FOLLOWS, LEAVES = Standing
+
+
+def seats(**standings: Standing) -> dict[str, Admission]:
+    return {id: Admission(id.encode() * 8, 0, standing) for id, standing in standings.items()}
+
+
+def steps(me: str, voters: str, admitted: dict[str, Admission], ready: str = "", away: str = "") -> list[str]:
+    """The lists one after the other, until nothing is left to do. ``me`` hands over to the first one that stays."""
+    now, found = tuple(voters.split()), []
+    while True:
+        step = next_step(
+            me, now, admitted, is_ready=lambda id: id in ready.split(), is_away=lambda id: id in away.split()
+        )
+        if step is None:
+            return found
+        if step.hands_over:
+            me = next(id for id in now if admitted[id].standing is not LEAVES)
+            found.append(f"{me} leads")
+            continue
+        now, admitted = step.voters, dict(step.admitted)
+        found.append(" ".join(now) + (f" x{len(step.votes_added)}" if len(step.votes_added) > 1 else ""))
+        assert len(found) < 20
+
+
+@pytest.mark.parametrize(
+    ("voters", "others", "ready", "away", "expected"),
+    [
+        ("a", {"b": FOLLOWS}, "b", "", []),
+        ("a", {"b": FOLLOWS, "c": FOLLOWS}, "b", "", []),
+        ("a", {"b": FOLLOWS, "c": FOLLOWS}, "b c", "", ["a b c x2"]),
+        ("a b c", {"d": FOLLOWS}, "d", "", []),  # a spare
+        ("a b c", {"d": FOLLOWS, "e": FOLLOWS}, "d e", "", ["a b c d", "a b c d e"]),
+        ("a b c", {"d": FOLLOWS, "e": FOLLOWS}, "d e", "c", []),  # who is away goes first
+        ("a b c", {"c": LEAVES, "d": FOLLOWS}, "d", "c", ["a b", "a b d"]),
+        ("a b c", {"c": LEAVES, "d": FOLLOWS}, "", "", []),
+        ("a b c", {"c": LEAVES, "d": FOLLOWS}, "", "d", []),  # it may only be slow
+        ("a b c", {"c": LEAVES, "d": FOLLOWS}, "d", "", ["a b c d", "a b d"]),
+        ("a b c", {"a": LEAVES, "d": FOLLOWS}, "d", "", ["a b c d", "b leads", "b c d"]),
+        ("a b c", {"b": LEAVES, "c": LEAVES, "d": FOLLOWS, "e": FOLLOWS}, "", "", []),  # else "a" would decide alone
+        ("a b c", {"b": LEAVES, "c": LEAVES, "d": FOLLOWS, "e": FOLLOWS}, "", "d e", []),
+        ("a b c", dict.fromkeys("abc", LEAVES) | dict.fromkeys("def", FOLLOWS), "", "d e f", []),
+        ("a b c d e", dict.fromkeys("bcde", LEAVES) | dict.fromkeys("fg", FOLLOWS), "", "", []),
+        ("a b c d e", {"d": LEAVES, "e": LEAVES}, "", "", ["a b c e", "a b c"]),
+        ("a b c d e", {"d": LEAVES, "e": LEAVES}, "", "e", ["a b c d", "a b c"]),
+        ("a b c", {"d": LEAVES}, "", "", ["a b c"]),  # a follower is let go
+        ("a b", {"b": LEAVES, "c": FOLLOWS, "d": FOLLOWS}, "", "", []),
+        ("a b", {"b": LEAVES, "c": FOLLOWS, "d": FOLLOWS}, "c d", "", ["a b c", "a b c d", "a c d"]),
+        ("a b", {"c": VOTES}, "", "", ["a b c"]),  # its directory was replaced
+    ],
+)
+def test_the_way_to_what_is_wanted(voters, others, ready, away, expected):
+    admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
+    assert steps("a", voters, admitted, ready, away) == expected
+
+
+def test_whatever_is_wanted_ends_with_an_odd_number_of_voters_that_stay():
+    """Of all up to seven members in all standings, all there and up to date."""
+    for size in range(1, 7):
+        for standings in itertools.product(Standing, repeat=size):
+            ids = "abcdefg"[: size + 1]
+            admitted = seats(a=VOTES, **dict(zip(ids[1:], standings, strict=True)))
+            voters = [id for id in ids if admitted[id].standing is not FOLLOWS]
+            if len(voters) % 2 == 0:
+                continue
+            staying = [id for id in ids if admitted[id].standing is not LEAVES]
+            lists = steps("a", " ".join(voters), admitted, " ".join(ids))
+            if len(voters) > 1:
+                assert "a" not in lists, "it would decide alone"
+                if len(staying) < 3:
+                    continue  # nobody can ask for that
+            last = [] if not lists else lists[-1].replace(" x2", "").split()
+            assert not set(last) - set(staying)
+            if lists and len(staying) % 2:
+                assert last == staying
+
+
+def test_seven_vote_at_most():
+    admitted = seats(**dict.fromkeys("abcdefg", VOTES), h=FOLLOWS, i=FOLLOWS)
+    assert next_step("a", tuple("abcdefg"), admitted, is_ready=bool, is_away=lambda _: False) is None
+    assert Step() == Step((), {})
+
+
+@pytest.mark.parametrize(
+    ("voters", "others", "expected"),
+    [
+        ("a b c", {}, "votes votes votes"),
+        ("a", {"b": FOLLOWS}, "votes spare"),
+        ("a b c", {"d": FOLLOWS}, "votes votes votes spare"),
+        ("a b c", {"d": FOLLOWS, "e": FOLLOWS}, "votes votes votes joins joins"),
+        ("a b c", {"b": LEAVES, "d": FOLLOWS}, "votes leaves votes joins"),
+        ("a b", {"c": VOTES}, "votes votes joins"),  # its directory was replaced
+        ("a b c d e f g", {"h": FOLLOWS}, "votes votes votes votes votes votes votes spare"),
+    ],
+)
+def test_what_each_member_is(voters, others, expected):
+    admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
+    assert " ".join(reconciler.standings(tuple(voters.split()), admitted).values()) == expected

@@ -1,0 +1,146 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.raft.rig import depose, node_on
+from tq import limits
+from tq.errors import Backpressure, InternalError, InvalidRequest, NotLeader, Unsupported
+from tq.raft.node import Node, RoleChange
+from tq.raft.pysyncobj_adapter import Role
+from tq.sim.disk import SimDisk
+
+
+@pytest.fixture
+def node() -> Node:
+    return node_on(SimDisk())
+
+
+@pytest.fixture
+def leader(node) -> Node:
+    node.tick()
+    sync(node)
+    node.tick()
+    assert node.role is Role.LEADER
+    node.take_changes()
+    return node
+
+
+def sync(node: Node) -> None:
+    node.journal.sync()
+    node.synced()
+
+
+def test_alone_it_leads_at_once_but_says_so_only_when_its_first_entry_is_synced(node):
+    assert node._wants_tick
+    node.tick()
+    assert (node.role, node.term, node.committed.index) == (Role.CANDIDATE, 1, 1)
+    assert node.journal.needs_sync
+    with pytest.raises(NotLeader):
+        node.propose(b"x")
+    assert node._core.commit_index == 2  # SyncObj counts itself; the node does not
+    sync(node)
+    assert (node.role, node.leader_id, node.committed.index) == (Role.LEADER, "n1", 2)
+    assert node.take_changes() == [RoleChange(Role.CANDIDATE, 1, None), RoleChange(Role.LEADER, 1, "n1")]
+    assert node.take_changes() == []
+    assert not node._wants_tick
+
+
+def test_it_never_ticks_over_what_is_not_synced(leader):
+    """SyncObj would count the entry as committed (H5; line 660)."""
+    leader.propose(b"x")
+    leader.tick()
+    assert (leader.journal.last_index, leader.committed.index) == (3, 2)
+    assert not leader.may_tick
+    with pytest.raises(InternalError, match="may not tick before its log is synced"):
+        leader.tick()
+    job = leader.journal.begin_sync()
+    assert not leader.may_tick
+    job.run()
+    leader.synced()
+    assert leader.committed.index == 2
+    leader.journal.end_sync(job, None)
+    leader.synced()
+    assert leader.may_tick
+    leader.tick()
+    assert leader.committed.index == 3
+
+
+def test_it_does_not_campaign_over_what_is_not_synced(node):
+    node.journal.set_term(4, None)
+    with pytest.raises(InternalError, match="may not tick"):
+        node.tick()
+
+
+def test_proposals_get_the_term_and_index_they_are_committed_at(leader):
+    places = [leader.propose(b"a"), leader.propose(b"b"), leader.propose(b"c")]
+    assert places == [(1, 3), (1, 4), (1, 5)]
+    leader.tick()
+    assert leader.propose(b"d") == (1, 6)
+    sync(leader)
+    leader.tick()
+    assert leader.committed.index == 5
+    assert [leader.journal.payload(index) for index in (3, 4, 5)] == [b"\x01a", b"\x01b", b"\x01c"]
+    sync(leader)
+    leader.tick()
+    assert leader.committed.index == 6
+
+
+def test_what_waits_when_leadership_goes_is_not_taken_up_by_the_next(leader):
+    leader.propose(b"in the log")
+    leader.tick()
+    leader.propose(b"waiting")
+    depose(leader, term=7)
+    sync(leader)
+    assert (leader.role, leader.term, leader.leader_id) == (Role.FOLLOWER, 7, None)
+    with pytest.raises(NotLeader):
+        leader.propose(b"x")
+    leader.tick()
+    sync(leader)
+    leader.tick()
+    assert (leader.role, leader.term, leader.committed.index) == (Role.LEADER, 8, 4)
+    assert [change.term for change in leader.take_changes()] == [7, 8, 8]
+    assert leader.propose(b"y") == (8, 5)
+
+
+@pytest.mark.parametrize("size", [0, limits.ENTRY_BYTES_MAX + 1])
+def test_entries_have_bounds(leader, size):
+    with pytest.raises(InvalidRequest):
+        leader.propose(bytes(size))
+
+
+def test_proposals_in_flight_have_bounds(leader):
+    for _ in range(limits.RAFT_PROPOSALS_MAX):
+        leader.propose(b"x")
+    with pytest.raises(Backpressure):
+        leader.propose(b"x")
+    leader.tick()
+    with pytest.raises(Backpressure):
+        leader.propose(b"x")
+    sync(leader)
+    leader.tick()
+    big = bytes(limits.ENTRY_BYTES_MAX)
+    for _ in range(limits.RAFT_PROPOSALS_BYTES_MAX // limits.ENTRY_BYTES_MAX):
+        leader.propose(big)
+    with pytest.raises(Backpressure):
+        leader.propose(b"x")
+
+
+def test_messages_of_strangers_are_dropped(leader):
+    """H7, H11: nobody is a member but this node, so no vote, append or admin message of anybody counts."""
+    for message in (b"", b"\x80", b'{"type": "response_vote"}'):
+        leader.receive("n9", message)
+    leader.tick()
+    assert (leader.strangers, leader.role, leader.term) == (3, Role.LEADER, 1)
+    assert leader.take_messages() == []
+
+
+def test_a_group_has_a_bound():
+    with pytest.raises(Unsupported, match="at most 7"):
+        node_on(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
+    node_on(SimDisk(), peers=["n1"])
+
+
+def test_a_commit_index_that_goes_back_stops_the_node(leader):
+    leader.committed.index += 1
+    with pytest.raises(InternalError, match="went back"):
+        leader.synced()

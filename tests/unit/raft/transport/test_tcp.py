@@ -1,0 +1,363 @@
+"""On real sockets, on loopback."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+import trio.testing
+
+from tq import limits
+from tq.raft.transport import stream, tcp
+from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, Inbox
+from tq.raft.transport.handshake import Handshake, Side
+from tq.raft.transport.peer_connection import Ident, Link
+from tq.raft.transport.peer_table import PeerTable
+from tq.raft.transport.reconnect import STUCK_MS
+from tq.raft.transport.tcp import PeerTransport
+from tq.sim.clock import VirtualClock
+from tq.system import Clock, RealClock, RealRandom
+
+SECRET = b"s" * 32
+
+
+def listener(port: int = 0) -> socket.socket:
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind(("127.0.0.1", port))
+    sock.listen(100)
+    sock.setblocking(False)
+    return sock
+
+
+def reaches(table: PeerTable, peer: str) -> bool:
+    return peer in table.reachable
+
+
+class TrioClock(RealClock):
+    """Goes as trio's does, which a test may let jump."""
+
+    def monotonic_ms(self) -> int:
+        return int(trio.current_time() * 1000)
+
+
+class Peer:
+    """One node of a pair."""
+
+    def __init__(
+        self, name: str, secret: bytes = SECRET, judge: Callable[[Ident], str | None] = lambda _: None
+    ) -> None:
+        self.name = name
+        self.secret = secret
+        self.judge = judge
+        self.listener = listener()
+        self.port = self.listener.getsockname()[1]
+        self.messages: list[tuple[str, int, bytes]] = []
+        self.changes: list[tuple[str, bool]] = []
+        self.gone: list[str] = []
+        self.moved = trio.Event()
+        self.transport: PeerTransport | None = None
+        self.clock: Clock = RealClock()
+
+    @asynccontextmanager
+    async def running(self, **peers: int) -> AsyncIterator[PeerTable]:
+        def message(peer: Ident, channel: int, body: bytes) -> None:
+            self.messages.append((peer.node_id, channel, body))
+            self._move()
+
+        def change(peer: str, reachable: bool) -> None:
+            self.changes.append((peer, reachable))
+            self._move()
+
+        def gone(peer: str) -> None:
+            self.gone.append(peer)
+            self._move()
+
+        transport = PeerTransport(
+            me=lambda: Ident(b"c" * 16, self.name, b"i" * 16, ""),
+            peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
+            secret=self.secret, judge=self.judge, on_message=message, on_change=change,
+            on_gone=gone,
+            clock=self.clock, random=RealRandom(),
+        )  # fmt: skip
+        self.transport = transport
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(transport.run, self.listener)
+            try:
+                yield transport.table
+            finally:
+                nursery.cancel_scope.cancel()
+
+    def _move(self) -> None:
+        self.moved.set()
+        self.moved = trio.Event()
+
+    async def until(self, look: Callable[[], bool]) -> None:
+        with trio.fail_after(30):
+            while not look():
+                await self.moved.wait()
+
+    def close(self) -> None:
+        self.listener.close()
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[tuple[Peer, Peer]]:
+    one, two = Peer("n1"), Peer("n2")
+    yield one, two
+    one.close()
+    two.close()
+
+
+async def test_both_ways_small_and_large(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
+        await one.until(lambda: reaches(to_two, "n2"))
+        await two.until(lambda: reaches(to_one, "n1"))
+        large = bytes(range(256)) * 40_000
+        assert to_two.send("n2", CHANNEL_RAFT, large)
+        assert to_two.send("n2", CHANNEL_RAFT, b"alive", urgent=True)
+        assert to_one.send("n1", CHANNEL_FORWARD, b"request")
+        await two.until(lambda: len(two.messages) == 2)
+        await one.until(lambda: len(one.messages) == 1)
+        assert sorted(two.messages, key=lambda m: len(m[2])) == [("n1", 0, b"alive"), ("n1", 0, large)]
+        assert one.messages == [("n2", 1, b"request")]
+        assert not to_two.send("n3", CHANNEL_RAFT, b"nobody")
+
+
+@pytest.mark.parametrize("every_ms", [50, 900, 4_500, 60_000])
+async def test_a_peer_that_has_nothing_to_say_is_kept(
+    pair: tuple[Peer, Peer], autojump_clock: trio.testing.MockClock, every_ms: int
+) -> None:
+    """A leader sends on one connection, and on that one only pongs come back."""
+    one, two = pair
+    one.clock = two.clock = TrioClock()
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
+        await one.until(lambda: reaches(to_two, "n2"))
+        await two.until(lambda: reaches(to_one, "n1"))
+        for _ in range(60_000 // every_ms):
+            assert to_two.send("n2", CHANNEL_RAFT, b"heartbeat")
+            await trio.sleep(every_ms / 1000)
+        assert len(two.messages) == 60_000 // every_ms
+        assert (one.changes, two.changes) == ([("n2", True)], [("n1", True)])
+
+
+async def test_another_secret_reaches_nobody(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    two.secret = b"x" * 32
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
+        with trio.fail_after(30):
+            while "secret" not in str(to_two.statistics()["n2"]["reason"]):
+                await trio.lowlevel.checkpoint()
+        assert not to_two.send("n2", CHANNEL_RAFT, b"psst")
+        assert one.changes == two.changes == []
+
+
+async def test_a_refusal_is_told_to_who_dialed(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    two.judge = lambda ident: f"{ident.node_id} has another data directory"
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
+        with trio.fail_after(30):
+            while to_two.statistics()["n2"]["reason"] != "the peer refused: n1 has another data directory":
+                await trio.lowlevel.checkpoint()
+
+
+async def test_connections_with_who_is_ruled_out_end_and_nothing_more_is_given_out(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
+        await one.until(lambda: reaches(to_two, "n2"))
+        await two.until(lambda: reaches(to_one, "n1"))
+        await one.until(lambda: len(to_two._heard) == 1)
+        one.judge = lambda ident: "it was rebuilt"
+        assert to_one.send("n1", CHANNEL_RAFT, b"under way")
+        to_two.drop(lambda ident: ident.node_id == "n2")
+        await one.until(lambda: ("n2", False) in one.changes)
+        await two.until(
+            lambda: "it was rebuilt" in str(to_one.statistics()["n1"]["reason"]) or two.changes[-1:] == [("n1", False)]
+        )
+        assert one.messages == []
+
+
+async def test_the_last_word_comes_behind_what_is_being_sent() -> None:
+    """One task reads a connection and another one writes it: a refusal may not cut into a message."""
+    link = Link(Side.DIALER, Ident(None, "n1", None, "n2"), SECRET, lambda _: None, RealClock(), RealRandom())
+    link._handshake = None  # as after it
+    near, far = socket.socketpair()
+    near.setblocking(False)
+    writer = tcp.Writer(link, stream.SocketStream(near))
+    link.outbox.push(CHANNEL_RAFT, b"message")
+    writer.flush()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(writer.run)
+        await writer.farewell("you may not come back")
+        nursery.cancel_scope.cancel()
+    inbox = Inbox()
+    inbox.identified()
+    inbox.receive(far.recv(1_000))
+    assert inbox.next() == (WHOLE, CHANNEL_RAFT, b"message")
+    assert inbox.next() == (BYE, 0, b"you may not come back")
+    near.close()
+    far.close()
+
+
+async def test_a_process_that_ended_is_told_of(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with one.running(n2=two.port) as to_two:
+        async with two.running(n1=one.port) as to_one:
+            await one.until(lambda: reaches(to_two, "n2"))
+            await two.until(lambda: reaches(to_one, "n1"))
+            two.close()  # as the kernel does, in one go
+        await one.until(lambda: bool(one.gone))
+    assert set(one.gone) == {"n2"}
+
+
+async def test_who_refuses_calls_and_still_talks_has_not_ended(pair: tuple[Peer, Peer]) -> None:
+    """What it sends is heard, or to be read yet."""
+    one, two = pair
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))  # and does not listen
+        async with one.running(n2=nobody.getsockname()[1]) as to_two:
+            async with two.running(n1=one.port) as to_one:
+                await two.until(lambda: reaches(to_one, "n1"))
+                await one.until(lambda: bool(one.gone) or "refused" in str(to_two.statistics()["n2"]["reason"]))
+                one.gone.clear()  # of the time before the call
+                for number in range(5):
+                    to_two.introduce_again()
+                    to_one.send("n1", CHANNEL_RAFT, b"%d" % number)
+                    await one.until(lambda number=number: len(one.messages) == number + 1)
+                assert one.gone == []
+            await one.until(lambda: bool(one.gone))
+    assert set(one.gone) == {"n2"}
+
+
+async def test_a_connection_that_breaks_is_no_end_of_the_process(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
+        await two.until(lambda: reaches(to_one, "n1"))
+        for number in range(1, 5):
+            await one.until(lambda number=number: one.changes.count(("n2", True)) == number)
+            for connection in to_one._heard.values():
+                connection.stop()
+        await one.until(lambda: reaches(to_two, "n2"))
+    assert one.gone == two.gone == []
+
+
+async def test_a_peer_that_comes_back_is_reached_again(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with one.running(n2=two.port) as to_two:
+        async with two.running(n1=one.port):
+            await one.until(lambda: one.changes == [("n2", True)])
+        await one.until(lambda: one.changes[-1] == ("n2", False))
+        assert not to_two.send("n2", CHANNEL_RAFT, b"lost")
+        async with two.running(n1=one.port):
+            await one.until(lambda: one.changes[-1] == ("n2", True))
+            assert to_two.send("n2", CHANNEL_RAFT, b"again")
+            await two.until(lambda: two.messages == [("n1", 0, b"again")])
+
+
+async def test_a_peer_that_is_not_where_it_is_said_to_be_is_looked_for_at_its_first_address(
+    pair: tuple[Peer, Peer],
+) -> None:
+    one, two = pair
+    with listener() as nobody:
+        port = nobody.getsockname()[1]
+    async with one.running(n2=two.port) as to_two:
+        assert one.transport is not None
+        one.transport.set_peers({"n2": ("127.0.0.1", port)})
+        async with two.running(n1=one.port):
+            await one.until(lambda: reaches(to_two, "n2"))
+
+
+async def test_a_node_that_dials_again_replaces_its_older_connection(pair: tuple[Peer, Peer]) -> None:
+    """Its older one may be half open, and would take a place for ever."""
+    one, two = pair
+    twin = Peer("n1")
+    async with two.running(n1=one.port), one.running(n2=two.port):
+        await one.until(lambda: one.changes == [("n2", True)])
+        async with twin.running(n2=two.port) as to_two:
+            await twin.until(lambda: reaches(to_two, "n2"))
+            await one.until(lambda: ("n2", False) in one.changes)
+    twin.close()
+
+
+async def test_the_oldest_stranger_has_to_go(pair: tuple[Peer, Peer]) -> None:
+    one, two = pair
+    async with two.running(n1=one.port):
+        strangers = [socket.create_connection(("127.0.0.1", two.port)) for _ in range(limits.PEER_STRANGERS_MAX + 1)]
+        strangers[0].setblocking(False)
+        with trio.fail_after(30):
+            await trio.lowlevel.wait_readable(strangers[0])
+        assert strangers[0].recv(1) == b""
+        strangers[1].sendall(b"GET / HTTP/1.1\r\n\r\n")
+        strangers[1].setblocking(False)
+        with trio.fail_after(30):
+            await trio.lowlevel.wait_readable(strangers[1])
+        assert strangers[1].recv(1) == b""  # cut off at once
+        for sock in strangers:
+            sock.close()
+
+
+async def test_strangers_have_their_share_of_the_processor_and_peers_come_back_all_the_same(
+    pair: tuple[Peer, Peer], autojump_clock: trio.testing.MockClock
+) -> None:
+    one, two = pair
+    one.clock = two.clock = TrioClock()
+    async with one.running(n2=two.port), two.running(n1=one.port) as to_one:
+        await one.until(lambda: one.changes == [("n2", True)])
+        await two.until(lambda: two.changes == [("n1", True)])
+        assert two.transport is not None
+        two.transport._strangers.take(1)  # more than they get back within a handshake
+        began_s = trio.current_time()
+        for connection in to_one._heard.values():
+            connection.stop()
+        await one.until(lambda: one.changes == [("n2", True), ("n2", False), ("n2", True)])
+        assert trio.current_time() - began_s < 1
+        two.transport._strangers._clients.clear()
+        with socket.create_connection(("127.0.0.1", two.port)) as stranger:
+            stranger.sendall(Handshake(Side.DIALER, SECRET, RealRandom()).data_to_send())
+            stranger.setblocking(False)
+            await trio.lowlevel.wait_readable(stranger)
+            with pytest.raises(ConnectionResetError):  # not a word was read
+                stranger.recv(1)
+
+
+async def test_a_peer_that_comes_back_is_dialed_at_once(
+    pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """However long the pause was going to be."""
+    one, two = pair
+    monkeypatch.setattr(limits, "PEER_DIAL_MS_MIN", 3_600_000)
+    monkeypatch.setattr(limits, "PEER_DIAL_MS_MAX", 3_600_000)
+    two.listener.close()
+    async with one.running(n2=two.port) as to_two:
+        with trio.fail_after(30):
+            while "refused" not in str(to_two.statistics()["n2"]["reason"]):
+                await trio.lowlevel.checkpoint()
+        two.listener = listener(two.port)
+        async with two.running(n1=one.port):
+            await one.until(lambda: reaches(to_two, "n2"))
+
+
+async def test_a_try_that_nobody_answers_is_made_anew_when_the_peer_calls(
+    pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its machine was off when it was called, and will never know."""
+    one, two = pair
+    monkeypatch.setattr(limits, "PEER_HANDSHAKE_MS", 3_600_000)
+    clock = one.clock = VirtualClock()
+    lost = trio.Event()
+
+    async def connect(_address: object, _tls: object) -> None:
+        lost.set()
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(tcp, "connect", connect)
+    async with one.running(n2=two.port) as to_two:
+        await lost.wait()
+        clock.advance_ms(STUCK_MS)
+        monkeypatch.setattr(tcp, "connect", stream.connect)
+        async with two.running(n1=one.port):
+            await one.until(lambda: reaches(to_two, "n2"))

@@ -1,0 +1,49 @@
+"""The judge of schedules: it keeps still where each time runs once, and speaks where one runs
+twice, is left out, or comes too early."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, EventKind
+from tq.model.task_spec import Spec, encode
+from tq.sim.checkers.schedules import SchedulePromises
+from tq.sim.checkers.violation import Breach
+from tq.statemachine.event_batch import EventRuns
+from tq.statemachine.results import Applied
+
+
+class Log:
+    def __init__(self) -> None:
+        self.ran: list[bytes] = []
+        self.promises = SchedulePromises(1_000, self.ran.append)
+
+    def run(self, index: int, time_ms: int, *, late_ms: int = 0) -> None:
+        """A node applies the entry that submits the task for this time."""
+        headers = ((CRON_HEADER, "beat"), (CRON_TIME_HEADER, str(time_ms)))
+        id = index.to_bytes(16, "big")
+        happened = EventRuns()
+        happened.add(int(EventKind.CREATED), id, 0, 0, 0)
+        applied = Applied(index, time_ms + late_ms, [], happened, {}, [], [], [], [], [])
+        self.promises.look(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
+
+
+def test_each_time_once() -> None:
+    log = Log()
+    for index in (1, 2, 2, 1, 3):  # by all nodes, and by one that has started anew
+        log.run(index, 1_000 * index, late_ms=700)
+    assert (log.promises.runs, len(log.ran)) == (3, 3)
+
+
+@pytest.mark.parametrize("time_ms", [1_000, 2_000, 4_000])
+def test_what_is_wrong(time_ms: int) -> None:
+    log = Log()
+    log.run(1, 1_000)
+    log.run(2, 2_000)
+    with pytest.raises(Breach, match=f"runs for {time_ms}, and ran for 2000 before"):
+        log.run(3, time_ms)
+
+
+def test_before_its_time() -> None:
+    with pytest.raises(Breach, match="runs for 1000, at 999"):
+        Log().run(1, 1_000, late_ms=-1)

@@ -1,0 +1,52 @@
+"""The rules ``answer`` and ``asleep``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.sim.checkers.test_history import Line, rules, submit
+from tests.unit.statemachine.driver import Driver, id_of
+from tq.model.enums import Outcome
+from tq.sim.checkers.waits import asleep
+from tq.statemachine import commands as c
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def answer(op: int, start: int, text: str, said: str | None) -> list[Line]:
+    """said None: not answered."""
+    lines: list[Line] = [{"op": op, "by": "a", "t": start, "call": "report", "items": [["a", 0, "complete", text]]}]
+    return lines if said is None else [*lines, {"op": op, "by": "a", "t": start + 1, "index": 11, "answers": [said]}]
+
+
+@pytest.mark.parametrize(
+    ("said", "is_kept"),
+    [
+        (("yes", "applied", "yes", "already"), True),
+        (("yes", "applied", "no", "stale"), True),
+        (("yes", "applied", "no", None), True),
+        (("yes", "applied", "no", "applied"), False),
+        (("yes", "applied", "no", "already"), False),
+    ],
+)
+def test_a_promise_has_one_answer(said: tuple[Any, ...], is_kept: bool) -> None:
+    first, one, second, two = said
+    found = rules(submit(1, 0, 5, index=5), answer(2, 10, first, one), answer(3, 20, second, two), drained=False)
+    assert ("answer" not in found) == is_kept
+
+
+def test_a_task_that_waits_for_what_has_ended_is_found() -> None:
+    d = Driver()
+    d.open()
+    d.submit(1)
+    ((id, fence),) = d.claim()
+    d.submit(2)
+    d.report(id, fence, Outcome.WAIT, [[[id_of(2), False]], None, True])
+    assert asleep(d.txn) == []
+    line = keys.children(id_of(2), 0)
+    for row, _ in d.txn.scan(Table.KEYS, line, keys.after(line), 9):
+        d.txn.delete(Table.KEYS, row)
+    d.do(c.Cancel([id_of(2)], 0))
+    assert asleep(d.txn) == [f"asleep: task {id_of(1).hex()} waits, and {id_of(2).hex()} has ended"]

@@ -1,0 +1,118 @@
+"""A machine on a store in memory, with the words that the tests need. ``digest`` tells whether anything was written."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.model.enums import Outcome
+from tq.model.task_spec import Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.results import Applied
+from tq.statemachine.settings import Settings
+from tq.statemachine.views import queries
+from tq.store.digest import state_digest
+from tq.store.memory import MemoryStore
+
+START_MS = 1_700_000_000_000
+SESSION = b"session".ljust(16, b"-")
+
+
+def id_of(n: int) -> bytes:
+    return n.to_bytes(16, "big")
+
+
+class Driver:
+    """format_: of its entries; None: the least that each needs, as in a cluster that was upgraded."""
+
+    def __init__(self, settings: Settings = Settings(), format_: int | None = c.FORMAT) -> None:  # noqa: B008  # frozen
+        self.settings = settings
+        self.format = format_
+        self.store = MemoryStore()
+        self.txn = self.store.txn
+        self.machine = Machine(self.txn, settings)
+        self.index = 0
+        self.now_ms = START_MS
+        self.operations = 0
+        self.apply()  # so that the log time is there and a digest tells of commands alone
+
+    def apply(self, *commands: c.Command) -> Applied:
+        self.index += 1
+        return self.machine.apply(self.index, encode_entry(self.now_ms, commands, self.format))
+
+    def do(self, command: c.Command) -> Any:
+        return self.apply(command).answers[0]
+
+    def digest(self) -> bytes:
+        return state_digest(self.txn)
+
+    def restart(self) -> None:
+        self.machine = Machine(self.txn, self.settings)
+
+    def open(
+        self, session: bytes = SESSION, types: tuple[str, ...] = ("echo",), queues: tuple[str, ...] = ("default",)
+    ) -> None:
+        assert self.do(c.SessionOpen(session, "worker", list(types), list(queues))) is None
+
+    def submit(self, *ns: int, atomic: bool = False, **fields: Any) -> Any:
+        fields = {"type": "echo", "payload": b"", **fields}
+        return self.do(c.Submit([encode(Spec(id=id_of(n), **fields)) for n in ns], atomic))
+
+    def claim(self, max_n: int = 1, queues: tuple[str, ...] = (), session: bytes = SESSION) -> list[tuple[bytes, int]]:
+        """``(id, fence)`` of each grant."""
+        applied = self.apply(c.Claim(session, self.index, list(queues), max_n))
+        assert isinstance(applied.answers[0], list), applied.answers
+        return [(id, fence) for id, fence, _ in applied.granted]
+
+    def report(self, id: bytes, fence: int, outcome: Outcome, body: Any = None, draw: int = 7) -> Any:
+        return self.do(c.Report(SESSION, [[id, fence, int(outcome), body]], draw))[0]
+
+    def complete(self, id: bytes, fence: int, result: bytes = b"r") -> Any:
+        return self.report(id, fence, Outcome.COMPLETE, ["text/plain", result])
+
+    def fail(self, id: bytes, fence: int, *, permanent: bool = False, error: Any = None) -> Any:
+        return self.report(id, fence, Outcome.FAIL, [error or ["E", "m", "t"], permanent, None])
+
+    def operation(self) -> bytes:
+        self.operations += 1
+        return b"op" + self.operations.to_bytes(14, "big")
+
+    def advance(self, kind: c.Timer, limit: int = 500) -> Any:
+        return self.do(c.Advance(int(kind), limit, 7))
+
+    def queues(self) -> list[dict[str, Any]]:
+        """By name."""
+        pages = queries.queue_pages(self.txn, self.now_ms)
+        return sorted((row for page in pages for _number, row in page), key=lambda row: str(row["name"]))
+
+    def show(self, n: int, parts: int = 7) -> dict[str, Any]:
+        return queries.get_task(self.txn, id_of(n), parts)
+
+    def state(self, n: int) -> str:
+        return self.show(n, 0)["state"]
+
+    def dead(self, *ns: int, **fields: Any) -> None:
+        """Submit, claim and fail for good."""
+        self.submit(*ns, **fields)
+        for id, fence in self.claim(len(ns)):
+            self.fail(id, fence, permanent=True)
+
+
+class Counting:
+    """A transaction that counts what is read."""
+
+    def __init__(self, txn: Any) -> None:
+        self._txn = txn
+        self.looks = 0
+
+    def get(self, *key: Any) -> Any:
+        self.looks += 1
+        return self._txn.get(*key)
+
+    def scan(self, *range_: Any) -> Any:
+        found = self._txn.scan(*range_)
+        self.looks += 1 + len(found)
+        return found
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._txn, name)

@@ -1,0 +1,235 @@
+"""An ended task runs again as a new one: what that takes over, who undoes it, and when it may begin."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from tests.unit.statemachine.driver import Driver, id_of
+from tq import limits
+from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotFound
+from tq.model.enums import AGAIN_HEADER, Feature, Outcome
+from tq.model.task_spec import ON_DONE, UNIQUE_PENDING, Retry, Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Timer
+from tq.statemachine.durable import step_log
+from tq.statemachine.views import queries
+
+ONCE = Retry(attempts_max=1)
+
+
+def ended(how: str, *undos: int, **fields: Any) -> Driver:
+    """Task 1 has remembered a row for each of these, and completed, failed when its attempts were used up, or failed
+    for good."""
+    d = Driver()
+    d.open(types=("echo", *Feature))
+    d.submit(1, retry=ONCE, **fields)
+    ((id, fence),) = d.claim()
+    for n, undo in enumerate(undos):
+        spec = encode(Spec(id_of(undo), "echo", b"")) if undo else None
+        d.do(c.Remember([[id, fence, n, b"row %d" % n, spec, False]]))
+        d.now_ms += 1_000
+    d.complete(id, fence) if how == "completed" else d.fail(id, fence, permanent=how == "for good")
+    return d
+
+
+def again(d: Driver, n: int, *rows: int, of: int = 1) -> Any:
+    return d.do(c.RunAgain(id_of(n), id_of(of), list(rows)))
+
+
+def remembered(d: Driver, n: int) -> list[tuple[int, bytes]]:
+    rows, _cursor = step_log.read(d.txn, id_of(n), b"")
+    return [(time_ms, row) for time_ms, row in rows or []]
+
+
+def there(d: Driver, *ns: int) -> list[int]:
+    return [n for n in ns if queries.state_of(d.txn, id_of(n)) is not None]
+
+
+def run(d: Driver) -> list[int]:
+    """All that can run, one after the other; each completes."""
+    ran: list[int] = []
+    while held := d.claim():
+        ((id, fence),) = held
+        ran.append(id[-1])
+        d.complete(id, fence)
+    return ran
+
+
+def test_a_new_task_has_the_rows_that_it_takes_over_and_goes_on_behind_them() -> None:
+    d = ended("completed", 0, 0, 0, 0, payload=b"p", headers=(("x", "y"),), idempotency_key="k", delay_ms=0)
+    old = remembered(d, 1)
+    assert again(d, 2, 0, 2) == 2
+    assert remembered(d, 2) == [old[0], old[2]], "with the times of the old ones"
+    assert remembered(d, 1) == old
+    seen = d.show(2)
+    assert (seen["state"], seen["payload"]) == ("pending", b"p")
+    assert seen["headers"] == {"x": "y", AGAIN_HEADER: str(UUID(bytes=id_of(1)))}
+    ((id, fence),) = d.claim()
+    assert d.do(c.Remember([[id, fence, 2, b"new", None, False]]))[1] == [0]
+    d.do(c.Purge(d.operation(), [id_of(1)]))
+    assert len(remembered(d, 2)) == 3, "the old one may leave"
+
+
+def test_only_workers_that_know_steps_get_it() -> None:
+    d = ended("completed", 0)
+    d.open(b"old".ljust(16, b"-"))
+    again(d, 2, 0)
+    again(d, 3)
+    assert [id[-1] for id, _ in d.claim(9, session=b"old".ljust(16, b"-"))] == [3]
+    assert [id[-1] for id, _ in d.claim(9)] == [2]
+
+
+def test_the_same_again_makes_no_second_one() -> None:
+    d = ended("completed", 0)
+    assert again(d, 2, 0) == 2
+    assert run(d) == [2]
+    assert again(d, 2, 0) == 2
+    assert run(d) == []
+    assert isinstance(again(d, 1), Conflict), "an id that another task has"
+
+
+def test_who_takes_over_what_can_be_undone_undoes_it_and_nobody_else() -> None:
+    for how in ("completed", "failed"):
+        d = ended(how, 10, 0, 11, 0)
+        again(d, 2, 0, 1, 2)
+        d.now_ms += limits.UNDO_AFTER_MS_DEFAULT
+        d.advance(Timer.UNDO)
+        assert there(d, 10, 11) == [], how
+        ((id, fence),) = d.claim()
+        d.fail(id, fence, permanent=True)
+        assert run(d) == [11, 10], how
+        if how == "failed":
+            ((_state, refused),) = d.do(c.Retry(d.operation(), [id_of(1)]))
+            assert "taken over" in refused[1]
+            assert "taken over" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+        refusal = again(d, 3, 0)
+        assert isinstance(refusal, InvalidState)
+        assert f"task {id_of(2).hex()} ran it again" in refusal.message
+        assert again(d, 3) == 2
+
+
+def test_what_completes_has_nothing_undone() -> None:
+    d = ended("failed", 10)
+    again(d, 2, 0)
+    assert run(d) == [2]
+    d.now_ms += limits.UNDO_AFTER_MS_DEFAULT
+    d.advance(Timer.UNDO)
+    assert there(d, 10) == []
+    assert again(d, 3, 0, of=2) == 2, "and can be run again itself"
+
+
+def test_what_is_done_anew_is_undone_before() -> None:
+    d = ended("failed", 0, 10, 11)
+    refusal = again(d, 2, 0, 1)
+    assert isinstance(refusal, InvalidState)
+    assert "cancel it" in refusal.message
+    d.do(c.Cancel([id_of(1)], 0))
+    refusal = again(d, 2, 0, 1)
+    assert isinstance(refusal, InvalidState)
+    assert "first step that has an undo" in refusal.message
+    assert again(d, 2, 0) == 0, "it waits for that"
+    assert run(d) == [11, 10, 2]
+
+
+def test_a_full_queue_of_undos_holds_it_up() -> None:
+    d = ended("for good", 10, deadline_ms=None)
+    e = ended("failed", 10)
+    e.do(c.QueueSet(e.operation(), "default", "ana", [["max_length", 1]]))
+    e.submit(5)
+    e.do(c.Cancel([id_of(1)], 0))
+    refusal = again(e, 2)
+    assert isinstance(refusal, InvalidState)
+    assert "after that" in refusal.message
+    assert again(d, 2) == 0
+    assert run(d) == [10, 2]
+
+
+def test_it_takes_the_same_results_and_says_if_they_are_gone() -> None:
+    d = Driver()
+    d.open(types=("echo", *Feature))
+    d.submit(5)
+    d.submit(1, depends_on=((id_of(5), ON_DONE),), inputs=((id_of(5), "x"),))
+    assert run(d) == [5, 1]
+    again(d, 2)
+    assert queries.get_task(d.txn, id_of(2), 7)["depends_on"]
+    assert run(d) == [2]
+    d.do(c.Purge(d.operation(), [id_of(5)]))
+    refusal = again(d, 3)
+    assert isinstance(refusal, InvalidRequest), refusal
+    assert id_of(5).hex() in refusal.message
+
+
+def test_keys_of_the_old_one_do_not_stand_in_its_way_but_those_of_others_do() -> None:
+    d = ended("completed", 0, unique=("held", UNIQUE_PENDING), unique_ms=3_600_000)
+    assert again(d, 2, 0) == 2
+    d = ended("completed", 0, unique=("held", UNIQUE_PENDING))
+    d.submit(5, unique=("held", UNIQUE_PENDING))
+    refusal = again(d, 2, 0)
+    assert isinstance(refusal, Conflict)
+    assert "holds its unique key" in refusal.message
+    run(d)
+    assert again(d, 2, 0) == 2
+
+
+@pytest.mark.parametrize("rows", [[1], [0, 0], [0, 5]])
+def test_rows_must_be_there(rows: list[int]) -> None:
+    d = ended("completed", 0)
+    before = d.digest()
+    assert isinstance(again(d, 2, *rows), InvalidRequest)
+    assert d.digest() == before
+
+
+def test_who_has_not_ended_is_no_worker_s_or_is_not_there_cannot() -> None:
+    d = Driver()
+    d.open()
+    d.submit(1)
+    d.submit(2, promise=True)
+    assert isinstance(again(d, 9), InvalidState)
+    assert isinstance(again(d, 9, of=2), InvalidState)
+    assert isinstance(again(d, 9, of=3), NotFound)
+
+
+def test_an_entry_copies_as_much_as_one_task_may_remember(monkeypatch: pytest.MonkeyPatch) -> None:
+    d = ended("completed", 0)
+    monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
+    first, second = d.apply(c.RunAgain(id_of(2), id_of(1), [0]), c.RunAgain(id_of(3), id_of(1), [0])).answers
+    assert (first, second.__class__) == (2, Backpressure)
+    assert again(d, 3, 0) == 2
+
+
+def test_nor_does_it_copy_more_of_what_they_were_submitted_with(monkeypatch: pytest.MonkeyPatch) -> None:
+    d = ended("completed", payload=bytes(1_000))
+    monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
+    answers = d.apply(*[c.RunAgain(id_of(n), id_of(1), []) for n in (2, 3)]).answers
+    assert (answers[0], answers[1].__class__) == (2, Backpressure)
+
+
+def test_what_it_does_anew_is_not_undone_later_for_who_ran_it_again_before() -> None:
+    """That one may still fail, or has, and is not undone yet."""
+    d = ended("failed", 10)
+    again(d, 2, 0)
+    refusal = again(d, 3)
+    assert isinstance(refusal, InvalidState), "it is under way"
+    assert f"task {id_of(2).hex()} ran it again" in refusal.message
+    ((id, fence),) = d.claim()
+    d.fail(id, fence)
+    again(d, 4, 0, of=2)
+    ((id, fence),) = d.claim()
+    d.fail(id, fence)
+    refusal = again(d, 3)
+    assert isinstance(refusal, InvalidState), "it can be retried for a day"
+    assert f"task {id_of(4).hex()} ran it again" in refusal.message
+    d.do(c.Cancel([id_of(4)], 0))
+    assert again(d, 3) == 0, "when that is undone"
+    assert run(d) == [10, 3]
+
+
+def test_a_function_that_waits_again_counts_its_runs_as_any() -> None:
+    d = ended("failed", 0)
+    again(d, 2, 0)
+    ((id, fence),) = d.claim()
+    assert d.report(id, fence, Outcome.WAIT, [[], d.now_ms + 5, True]) == 0
+    assert d.state(2) == "waiting"

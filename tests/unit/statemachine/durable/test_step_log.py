@@ -1,0 +1,170 @@
+"""What tasks remember: where it ends, how it is handed out, and who gets such a task."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
+from tq import limits
+from tq.errors import InvalidRequest
+from tq.model.enums import Feature, Outcome
+from tq.model.task_spec import ON_SUCCESS, Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.views import queries
+from tq.statemachine.workflows.parent_results import INPUTS_AT, MEMORY_AT
+from tq.store.tables import Table
+
+APPLIED, ALREADY, FULL = 0, 1, [3, None]
+UNDO = encode(Spec(id_of(90), "undo", b""))
+
+
+def running(*types: str) -> tuple[Driver, int]:
+    """And the fence of task 1."""
+    d = Driver()
+    d.open(types=("echo", *(types or (Feature.STEPS,))))
+    d.submit(1)
+    return d, d.claim()[0][1]
+
+
+def remember(d: Driver, fence: int, first: int, *rows: bytes, undo: bytes | None = None) -> list[Any]:
+    items: list[list[object]] = [[id_of(1), fence, first + n, row, undo, False] for n, row in enumerate(rows)]
+    _time_ms, answers = d.do(c.Remember(items))
+    return list(answers)
+
+
+def granted(d: Driver) -> list[Any]:
+    answer: Any = d.do(c.Claim(SESSION, d.index, [], 1))
+    (grant,) = queries.hand_out(d.txn, answer)
+    return list(grant)
+
+
+def test_at_a_bound_nothing_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MEMORY_ROWS_MAX", 5)
+    monkeypatch.setattr(limits, "MEMORY_BYTES_MAX", 100)
+    monkeypatch.setattr(limits, "UNDOS_MAX", 1)
+    d, fence = running()
+    assert remember(d, fence, 0, b"a", undo=UNDO) == [APPLIED]
+    assert remember(d, fence, 1, b"a", undo=UNDO) == [FULL]
+    assert remember(d, fence, 1, bytes(100)) == [FULL]
+    assert remember(d, fence, 1, b"b", b"c", b"d", b"e", b"f") == [APPLIED] * 4 + [FULL]
+    assert [row for _time_ms, row in queries.steps(d.txn, id_of(1), b"")[0] or ()] == [b"a", b"b", b"c", b"d", b"e"]
+
+
+def test_who_asks_is_warned_before_the_bound() -> None:
+    d, fence = running()
+    remember(d, fence, 0, *[b"a"] * 999)
+    for first in range(999, 7_999, 1_000):
+        remember(d, fence, first, *[b"a"] * 1_000)
+    assert "remembers" not in queries.explain(d.txn, id_of(1), START_MS, None)[0]
+    remember(d, fence, 7_999, b"a")
+    why, _facts = queries.explain(d.txn, id_of(1), START_MS, None)
+    assert "it remembers 8,000 steps, waits and submits, and fails at 10,000" in why
+
+
+def test_an_undo_that_cannot_be_one_is_refused_with_all_that_came_with_it() -> None:
+    d, fence = running()
+    for wrong in (b"nonsense", encode(Spec(id_of(90), "undo", b"", debounce=("k", 1, 0)))):
+        items: list[list[object]] = [[id_of(1), fence, n, b"", undo, False] for n, undo in enumerate([None, wrong])]
+        assert isinstance(d.do(c.Remember(items)), InvalidRequest)
+    assert queries.steps(d.txn, id_of(1), b"") == ([], None)
+
+
+def test_what_has_no_room_in_a_grant_is_asked_for() -> None:
+    d, fence = running()
+    rows = [bytes((n,)) * (limits.TASK_MEMORY_BYTES_MAX // 2 - 100) for n in range(12)]
+    assert remember(d, fence, 0, *rows) == [APPLIED] * 12
+    d.report(id_of(1), fence, Outcome.RELEASE)
+    d.now_ms += 5
+    grant = granted(d)
+    now_ms, found, cursor = grant[MEMORY_AT]
+    assert (grant[INPUTS_AT], now_ms, found) == (None, START_MS + 5, [[START_MS, row] for row in rows[:2]])
+    while cursor:
+        page, cursor = queries.steps(d.txn, id_of(1), cursor)
+        assert page
+        found += page
+    assert [row for _time_ms, row in found] == rows
+    assert queries.steps(d.txn, id_of(2), b"") == (None, None)
+
+
+@pytest.mark.parametrize("number", [limits.MEMORY_ROWS_MAX, 1 << 30, (1 << 31) - 2, (1 << 31) - 1, (1 << 32) - 1])
+def test_behind_the_last_row_there_is_nothing(number: int) -> None:
+    d, fence = running()
+    assert remember(d, fence, 0, b"a", undo=UNDO) == [APPLIED]
+    d.do(c.Checkpoint([[id_of(1), fence, 1, b"checkpoint"]]))
+    assert queries.steps(d.txn, id_of(1), number.to_bytes(4)) == ([], None)
+
+
+def test_a_claim_of_tasks_with_large_memories_reads_few_of_them() -> None:
+    d = Driver()
+    d.open(types=("echo", Feature.STEPS))
+    d.submit(*range(20))
+    row = bytes(limits.GRANT_INPUTS_BYTES_MAX // 4)
+    for id, fence in d.claim(20):
+        d.do(c.Remember([[id, fence, number, row, None, False] for number in range(2)]))
+        d.report(id, fence, Outcome.RELEASE)
+    answer: Any = d.do(c.Claim(SESSION, d.index, [], 20))
+    txn = Reads(d.txn)
+    grants = queries.hand_out(txn, answer)
+    assert len(grants) == 20
+    assert all(grant[MEMORY_AT][1:] == [[], bytes(4)] for grant in grants)
+    assert txn.read_bytes < 2 * limits.GRANT_INPUTS_BYTES_MAX
+
+
+class Reads:
+    """A transaction that counts how much is read of what tasks remember."""
+
+    def __init__(self, txn: Any) -> None:
+        self._txn = txn
+        self.read_bytes = 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._txn, name)
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        value: bytes | None = self._txn.get(table, key)
+        self.read_bytes += len(value or b"") * (table is Table.HISTORY)
+        return value
+
+    def scan(self, table: Table, *args: Any) -> list[tuple[bytes, bytes]]:
+        rows: list[tuple[bytes, bytes]] = self._txn.scan(table, *args)
+        self.read_bytes += sum(len(value) for _key, value in rows) * (table is Table.HISTORY)
+        return rows
+
+
+def test_a_purge_leaves_nothing_and_stops_at_many_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 10_000)
+    d, fence = running()
+    remember(d, fence, 0, *[b"row"] * 10, undo=UNDO)
+    d.complete(id_of(1), fence)
+    d.dead(2)
+    operation = c.Purge(d.operation(), [id_of(1), id_of(2)])
+    (_, done), (_, refused) = d.do(operation)
+    assert (done, refused[0]) == (None, "BACKPRESSURE")
+    assert not d.txn.count(Table.HISTORY) - 1  # of task 2
+
+
+def test_who_takes_results_and_remembers_needs_a_worker_that_knows_both() -> None:
+    d = Driver()
+    d.open(types=("echo", *Feature))
+    d.submit(2)
+    d.complete(*d.claim()[0])
+    d.submit(1, depends_on=((id_of(2), ON_SUCCESS),), inputs=((id_of(2), "x"),))
+    ((id, fence),) = d.claim()
+    assert remember(d, fence, 0, b"row") == [APPLIED]
+    d.report(id, fence, Outcome.RELEASE)
+    ((queue, line),) = d.machine.ready
+    name = d.machine.line_name(line)
+    assert (name, d.machine.number_of_line(name)) == (" inputs  steps echo", line)
+    for n, known in enumerate([(), (Feature.INPUTS,), (Feature.STEPS,)]):
+        other = bytes((n,)) * 16
+        d.open(other, types=("echo", *known))
+        assert d.claim(session=other) == []
+        assert not d.machine.has_ready(["default"], ["echo"], known)
+    assert d.machine.queue_name(queue) == "default"
+    why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, {("default", "echo")})
+    assert "takes results of other tasks and goes on after steps" in why
+    grant = granted(d)
+    assert grant[INPUTS_AT][0] == ["x"]
+    assert [row for _time_ms, row in grant[MEMORY_AT][1]] == [b"row"]

@@ -1,0 +1,323 @@
+"""Functions that wait, and are put aside meanwhile."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.statemachine.driver import SESSION, Driver, id_of
+from tq import limits
+from tq.errors import InvalidRequest
+from tq.model.enums import Outcome, ReportOutcome
+from tq.model.task_spec import ON_DONE, Retry, Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Timer
+from tq.statemachine.views import queries
+from tq.statemachine.views.filters import Filter
+from tq.store import keys
+from tq.store.tables import Table
+
+GROUP = b"g" * 16
+HOUR = limits.HOUR_MS
+
+
+def begun(n: int = 1, **fields: Any) -> tuple[Driver, int]:
+    """Task ``n`` runs. Returns its fence, too."""
+    d = Driver()
+    d.open()
+    d.submit(n, **fields)
+    ((_id, fence),) = d.claim()
+    return d, fence
+
+
+def wait(d: Driver, n: int, fence: int, *ids: bytes, until_ms: int | None = None, **how: bool) -> Any:
+    items = [[id, how.get("is_own", True)] for id in ids]
+    return d.report(id_of(n), fence, Outcome.WAIT, [items, until_ms, how.get("is_further", True)])
+
+
+def rows_at(d: Driver, id: bytes) -> int:
+    """Of those that wait for it, or did."""
+    found = 0
+    for start in (keys.children(id, 0), keys.behind(id)):
+        found += len(d.txn.scan(Table.KEYS, start, keys.after(start), 9_999))
+    return found
+
+
+def test_the_first_end_wakes_it_ahead_of_those_that_came_later() -> None:
+    d, fence = begun()
+    d.submit(2, 3, priority=200)
+    d.submit(4)
+    assert wait(d, 1, fence, id_of(2), id_of(3)) == ReportOutcome.APPLIED
+    shown = d.show(1)
+    assert (shown["state"], shown["reason"], shown["attempt"], shown["history"]) == ("waiting", "asleep", 0, [])
+    fences = dict(d.claim(2))
+    d.complete(id_of(3), fences[id_of(3)])
+    assert (d.state(1), d.show(1)["reason"]) == ("pending", None)
+    assert [id for id, _ in d.claim(9)] == [id_of(1), id_of(4)]
+    d.complete(id_of(2), fences[id_of(2)])
+    assert (d.state(1), d.show(1)["attempt"]) == ("running", 1)
+
+
+def test_what_the_last_wait_left_behind_does_not_wake_it() -> None:
+    d, fence = begun()
+    d.submit(2, 3, priority=200)
+    wait(d, 1, fence, id_of(2), until_ms=d.now_ms + HOUR)
+    fences = dict(d.claim(2))
+    d.now_ms += HOUR
+    assert d.advance(Timer.WAKE) == 1
+    ((_id, fence),) = d.claim()
+    wait(d, 1, fence, id_of(3))
+    assert (rows_at(d, id_of(2)), rows_at(d, id_of(3))) == (0, 2)
+    d.complete(id_of(2), fences[id_of(2)])
+    assert d.state(1) == "waiting"
+    d.complete(id_of(3), fences[id_of(3)])
+    assert d.state(1) == "pending"
+
+
+def test_time_wakes_it_unless_something_else_has() -> None:
+    d, fence = begun()
+    d.submit(2, priority=200)
+    until_ms = d.now_ms + HOUR
+    wait(d, 1, fence, id_of(2), until_ms=until_ms)
+    assert (d.show(1)["due_ms"], queries.next_due_ms(d.txn, Timer.WAKE, d.settings)) == (until_ms, until_ms)
+    d.complete(*d.claim()[0])
+    assert queries.next_due_ms(d.txn, Timer.WAKE, d.settings) is None
+    ((_id, fence),) = d.claim()
+    wait(d, 1, fence, until_ms=d.now_ms)
+    assert d.state(1) == "pending", "it is over"
+
+
+@pytest.mark.parametrize("how", ["ended", "purged", "unknown", "group"])
+def test_what_is_over_wakes_it_in_the_same_entry(how: str) -> None:
+    d, fence = begun()
+    id = id_of(2)
+    if how == "group":
+        id = GROUP
+        d.do(c.SubmitGroups([encode(Spec(id_of(2), "echo", b""))], [[GROUP, "all", None, [id_of(2)], []]], None))
+        d.complete(*d.claim()[0])
+    elif how != "unknown":
+        d.submit(2)
+        d.do(c.Cancel([id], 0))
+    if how == "purged":
+        d.do(c.Purge(d.operation(), [id]))
+    wait(d, 1, fence, id_of(3), id)
+    assert d.state(1) == "pending"
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_both_may_be_reported_at_once(first: int) -> None:
+    d = Driver()
+    d.open()
+    d.submit(1, 2)
+    fences = dict(d.claim(2))
+    items: list[list[Any]] = [
+        [id_of(1), fences[id_of(1)], int(Outcome.WAIT), [[[id_of(2), True]], None, True]],
+        [id_of(2), fences[id_of(2)], int(Outcome.COMPLETE), ["text/plain", b"two"]],
+    ]
+    assert d.do(c.Report(SESSION, [items[first], items[1 - first]], 7)) == [ReportOutcome.APPLIED] * 2
+    assert d.state(1) == "pending"
+
+
+def test_the_same_again_is_already() -> None:
+    d, fence = begun()
+    d.submit(2, priority=200)
+    wait(d, 1, fence, id_of(2))
+    assert wait(d, 1, fence, id_of(2)) == ReportOutcome.ALREADY
+    d.complete(*d.claim()[0])
+    d.claim()
+    assert wait(d, 1, fence, id_of(2)) == ReportOutcome.ALREADY
+    assert wait(d, 1, fence, id_of(3))[0] == ReportOutcome.STALE
+
+
+def test_a_run_that_comes_no_further_is_an_attempt() -> None:
+    d, fence = begun()
+    for attempt in range(1, limits.ATTEMPTS_DEFAULT):
+        wait(d, 1, fence, until_ms=d.now_ms, is_further=False)
+        assert (d.state(1), d.show(1)["attempt"]) == ("pending", attempt)
+        ((_id, fence),) = d.claim()
+    wait(d, 1, fence, until_ms=d.now_ms + HOUR, is_further=False)
+    shown = d.show(1)
+    assert (shown["state"], shown["reason"], shown["error"][0]) == ("dead", "attempts", "NoProgress")
+
+
+def test_it_does_not_wait_for_itself() -> None:
+    d, fence = begun()
+    wait(d, 1, fence, id_of(1))
+    assert d.state(1) == "dead"
+
+
+@pytest.mark.parametrize("is_further", [True, False])
+def test_a_circle_is_refused(is_further: bool) -> None:
+    """For good, also in the last attempt."""
+    d, fence = begun(retry=Retry(1))
+    d.submit(2, depends_on=((id_of(1), ON_DONE),))
+    wait(d, 1, fence, id_of(9), id_of(2), until_ms=d.now_ms + HOUR, is_further=is_further)
+    assert (d.state(1), d.show(1)["reason"]) == ("dead", "futile")
+    assert d.show(1)["error"][1] == f"the function would wait for ever: {id_of(2).hex()} waits for it already"
+
+
+@pytest.mark.parametrize("ahead", [0, 300])
+def test_a_child_with_its_order_key_is_refused(ahead: int) -> None:
+    d, fence = begun(order_key="ana")
+    ids = list(range(10, 11 + ahead))
+    d.submit(*ids[:-1])
+    d.submit(ids[-1], order_key="ana")
+    wait(d, 1, fence, *map(id_of, ids))
+    assert d.state(1) == "dead"
+    assert f"{id_of(ids[-1]).hex()} has the order key 'ana'" in d.show(1)["error"][1]
+
+
+def test_it_keeps_its_keys_but_takes_no_room() -> None:
+    d, fence = begun(order_key="ana", concurrency_key=("c", 1), unique=("u", 0))
+    d.do(c.QueueSet(d.operation(), "default", "ana", [["max_length", 1], ["concurrency", 1]]))
+    wait(d, 1, fence, until_ms=d.now_ms + HOUR)
+    assert d.submit(2, unique=("u", 0))[0][2] == id_of(1), "a duplicate"
+    assert (d.queues()[0]["waiting"], d.queues()[0]["asleep"]) == (1, 1)
+    d.submit(3, concurrency_key=("c", 0))
+    ((id, fence),) = d.claim(2)
+    assert id == id_of(3)
+    d.complete(id, fence)
+    d.submit(4, order_key="ana")
+    assert d.claim() == []
+    d.restart()
+    d.now_ms += HOUR
+    d.advance(Timer.WAKE)
+    assert [id for id, _ in d.claim()] == [id_of(1)]
+
+
+@pytest.mark.parametrize("how", ["cancel", "deadline", "cancelled as it began to wait", "woken, and cancelled"])
+def test_what_is_its_own_ends_with_it(how: str) -> None:
+    d, fence = begun(deadline_ms=HOUR)
+    d.submit(*range(2, 8))
+    d.submit(8, depends_on=((id_of(4), ON_DONE),))
+    d.submit(9, priority=200)
+    ((_id, other),) = d.claim()
+    if how.startswith("cancelled"):
+        d.do(c.Cancel([id_of(1)], 1_000))
+    items = [[id_of(n), n != 3] for n in range(2, 8)] + [[id_of(9), True]]
+    body = [items, d.now_ms + 2 * HOUR, True]
+    assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.APPLIED
+    assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.ALREADY
+    if how.startswith("woken"):
+        d.complete(id_of(9), other)
+        assert d.state(1) == "pending"
+    if how.endswith("cancel") or how.startswith("woken"):
+        d.do(c.Cancel([id_of(1)], 1_000))
+    elif how == "deadline":
+        d.now_ms += HOUR
+        d.advance(Timer.DEADLINE)
+    assert d.state(1) == ("dead" if how == "deadline" else "cancelled")
+    states = [d.state(n) for n in range(2, 8)]
+    assert states == ["cancelled", "pending", "pending", "cancelled", "cancelled", "cancelled"], "another's, awaited"
+    assert queries.next_due_ms(d.txn, Timer.WAKE, d.settings) is None
+
+
+def test_results_stay_until_it_has_run_again() -> None:
+    d, fence = begun()
+    d.submit(2, priority=200, result_ttl_ms=1_000)
+    d.do(c.QueueSet(d.operation(), "default", "ana", [["finished_keep_ms", 1_000]]))
+    wait(d, 1, fence, id_of(2))
+    d.complete(*d.claim()[0])
+    for _ in range(3):
+        d.now_ms += limits.DAY_MS
+        for kind in (Timer.RESULT_TTL, Timer.KEPT):
+            d.advance(kind)
+    assert d.show(2)["result"] == b"r"
+    d.complete(*d.claim()[0])
+    for _ in range(3):
+        d.now_ms += 9 * limits.DAY_MS
+        d.advance(Timer.KEPT)
+    assert queries.counts(d.txn)["completed"] == 0
+    assert d.txn.scan(Table.KEYS, b"j", b"k", 9) == []
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_what_is_kept_for_it_stays_until_it_has_ended(is_group: bool) -> None:
+    """Through any number of waits for others."""
+    d, fence = begun()
+    child = Spec(id_of(2), "echo", b"", kept_for=id_of(1), priority=200)
+    d.do(c.SubmitGroups([encode(child)], [[GROUP, "all", None, [child.id], []]] if is_group else [], None))
+    wait(d, 1, fence, GROUP if is_group else child.id)
+    d.complete(*d.claim()[0])
+    for _ in range(9):
+        ((_id, fence),) = d.claim()
+        d.now_ms += limits.DAY_MS
+        wait(d, 1, fence, until_ms=d.now_ms)
+        for kind in (Timer.RETENTION, Timer.RESULT_TTL, Timer.KEPT, Timer.GROUP_KEPT):
+            d.advance(kind)
+    assert d.show(2)["result"] == b"r"
+    d.complete(*d.claim()[0])
+    for _ in range(9):
+        d.now_ms += 9 * limits.DAY_MS
+        for kind in (Timer.RETENTION, Timer.KEPT, Timer.GROUP_KEPT):
+            d.advance(kind)
+        d.do(c.DependentsStep())
+    assert queries.counts(d.txn)["completed"] == 0
+    assert d.txn.scan(Table.KEYS, b"j", b"k", 9) == []
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize("is_own", [False, True])
+def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
+    """What the function has submitted until it ends, anything else until it has run again."""
+    d, fence = begun()
+    children = [Spec(id_of(n), "echo", b"", priority=200) for n in (2, 3)]
+    if is_own:
+        children[0] = children[0]._replace(kept_for=id_of(1))
+    rows = [[GROUP, "all", None, [child.id for child in children], []]]
+    d.do(c.SubmitGroups([encode(child) for child in children], rows if is_group else [], None))
+    awaited = GROUP if is_group else id_of(2)
+    wait(d, 1, fence, awaited)
+    for _ in children:
+        d.complete(*d.claim()[0])
+    assert d.state(1) == "pending"
+
+    def purge() -> list[bool]:
+        """By id, and by filter."""
+        ((_state, refused),) = d.do(c.Purge(d.operation(), [awaited]))
+        operation = d.operation()
+        d.do(c.JobBegin(operation, 1, Filter.of_map({"state": "completed"}).command()))
+        d.do(c.JobStep(operation, 500))
+        return [refused is None, queries.state_of(d.txn, id_of(2)) is None]
+
+    assert purge() == [False, False]
+    ((_id, fence),) = d.claim()
+    wait(d, 1, fence, until_ms=d.now_ms)
+    if is_own:
+        assert purge() == [False, False]
+        d.do(c.Cancel([id_of(1)], 0))
+    assert purge() == [True, True]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [None, [[], None, True], [[[b"short", True]], None, True], [[[id_of(2), True]], -1, True], [[[id_of(2)]], 1, True],
+     [[[id_of(2), False]], None, None], [[[id_of(2), False]] * (limits.AWAITED_MAX + 1), None, True],
+     [[[id_of(2), False]], None, True, [b"short"]], [[[id_of(2), False]], None, True, [], []]],
+)  # fmt: skip
+def test_a_body_that_makes_no_sense_is_refused(body: Any) -> None:
+    d, fence = begun()
+    before = d.digest()
+    assert isinstance(d.do(c.Report(SESSION, [[id_of(1), fence, int(Outcome.WAIT), body]], 0)), InvalidRequest)
+    assert d.digest() == before
+
+
+@pytest.mark.parametrize("is_asleep", [True, False])
+def test_a_cancel_reaches_more_than_a_thousand(is_asleep: bool) -> None:
+    d, fence = begun()
+    ids = [id_of(n) for n in range(2, 2 + limits.AWAITED_MAX + 500)]
+    for at in range(0, len(ids), 500):
+        d.submit(*range(2 + at, 502 + at))
+    awaited = [[id, True] for id in ids[: limits.AWAITED_MAX]]
+    if not is_asleep:
+        d.do(c.Cancel([id_of(1)], 10_000))
+    body = [awaited, None, True, ids[limits.AWAITED_MAX :]]
+    assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.APPLIED
+    assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.ALREADY
+    assert d.state(1) == ("waiting" if is_asleep else "cancelled")
+    if is_asleep:
+        d.do(c.Cancel([id_of(1)], 0))
+    while queries.has_news(d.txn):
+        d.do(c.DependentsStep())
+    assert queries.counts(d.txn)["cancelled"] == 1 + len(ids)

@@ -1,0 +1,179 @@
+"""Limits of keys: what many tasks behind them cost, what is said of one that waits, and that nothing is left behind."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.unit.statemachine.driver import Driver, id_of
+from tq import limits
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Timer
+from tq.statemachine.limits import key_limits
+from tq.statemachine.views import queries
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def opened(**settings: Any) -> Driver:
+    d = Driver()
+    d.open()
+    if settings:
+        d.do(c.QueueSet(d.operation(), "default", "ana", [list(pair) for pair in settings.items()]))
+    return d
+
+
+def why(d: Driver, n: int) -> tuple[str, Any]:
+    text, facts = queries.explain(d.txn, id_of(n), d.now_ms, None)
+    return text, facts.get("limit")
+
+
+def ready(d: Driver) -> int:
+    return sum(d.machine.ready.values())
+
+
+def ring(d: Driver) -> int:
+    """All timers of keys that are due; how many entries it took."""
+    entries = 0
+    for kind in (Timer.KEY_LIMIT, Timer.KEYS_SET):
+        while (due := queries.next_due_ms(d.txn, kind, d.machine.settings)) and due <= d.now_ms:
+            d.advance(kind)
+            entries += 1
+    return entries
+
+
+def test_tasks_behind_a_limit_are_not_looked_at() -> None:
+    d = opened()
+    d.submit(*range(500), concurrency_key=("k", 2))
+    assert ready(d) == 1
+    assert len(d.claim(10)) == 2
+    assert ready(d) == 0
+    digest = d.digest()
+    assert d.claim(10) == []
+    assert d.digest() == digest
+    assert d.queues()[0]["pending"]["normal"] == 498
+
+
+def test_a_key_with_many_lanes_moves_a_part_of_them_at_a_time() -> None:
+    d = opened()
+    for n in range(300):
+        d.submit(n, concurrency_key=("all", 2), rate_key=(f"customer {n}", "1/h"))
+    assert ready(d) == key_limits.REACH
+    done = []
+    while granted := d.claim(10):
+        assert len(granted) <= 2
+        done += granted
+        for grant in granted:
+            d.complete(*grant)
+        ring(d)
+    assert [int.from_bytes(id, "big") for id, _ in done] == list(range(300)), "in order, and none was forgotten"
+
+
+def test_many_that_are_held_up_elsewhere_do_not_hide_one_that_may_start() -> None:
+    d = opened()
+    for n in range(150):
+        d.submit(n, concurrency_key=("all", 1), rate_key=(f"customer {n}", "1/h"))
+        d.submit(1_000 + n, concurrency_key=("all", 1), rate_key=(f"customer {n}", "1/h"))
+    for _ in range(150):
+        ((id, fence),) = d.claim(10)
+        d.complete(id, fence)
+        ring(d)
+    assert d.claim(10) == []
+    d.submit(2_000, concurrency_key=("all", 1), rate_key=("somebody else", "1/h"))
+    assert [id for id, _ in d.claim(10)] == [id_of(2_000)]
+
+
+def test_a_closed_limit_is_left_alone_however_many_types_wait_behind_it() -> None:
+    d = Driver()
+    types = [f"type{n}" for n in range(limits.KEY_LIMIT_SLICE_TASKS + 1)]
+    d.open(types=tuple(types))
+    for n, type_ in enumerate(types):
+        d.submit(n, type=type_, rate_key=("r", "1/m"))
+    assert len(d.claim(10)) == 1
+    d.advance(Timer.KEY_LIMIT)
+    assert (queries.next_due_ms(d.txn, Timer.KEY_LIMIT, d.machine.settings) or 0) > d.now_ms
+
+
+def test_other_numbers_of_a_queue_reach_all_of_its_keys() -> None:
+    d = opened()
+    for n in range(250):
+        d.submit(2 * n, 2 * n + 1, concurrency_key=(f"k{n}", 0))
+    assert len(d.claim(1_000)) == 250
+    d.do(c.QueueSet(d.operation(), "default", "ana", [["key_concurrency", 2]]))
+    assert ready(d) == limits.KEY_LIMIT_SLICE_TASKS
+    assert ring(d) == 2
+    assert len(d.claim(1_000)) == 250
+
+
+def test_what_holds_a_task_up_is_named() -> None:
+    d = opened()
+    d.submit(1, 2, concurrency_key=("k", 1))
+    d.submit(3, 4, order_key="o")
+    d.submit(5, 6, rate_key=("r", "1/m"))
+    assert len(d.claim(10)) == 3
+    one, three = id_of(1), id_of(3)
+    assert why(d, 2) == (
+        f"pending: concurrency key 'k': 1 of at most 1 run, such as task {one.hex()}; the end of one makes room",
+        {"name": "concurrency_key", "value": "k", "most": 1, "running": 1, "held_by": [one]},
+    )
+    assert why(d, 4) == (
+        f"pending: order key 'o': it waits for the end of task {three.hex()}, which is running",
+        {"name": "order_key", "value": "o", "held_by": [three]},
+    )
+    assert why(d, 6) == (
+        "pending: rate key 'r': at most 1/m start; the next one may start in 1 min",
+        {"name": "rate_key", "value": "r", "rate": "1/m", "opens_in_ms": 60_000},
+    )
+
+
+def test_nothing_is_left_of_keys_that_nobody_has() -> None:
+    d = opened()
+    for n in range(20):
+        d.submit(n, concurrency_key=(f"k{n}", n % 2), rate_key=(f"r{n}", "1/s"), order_key=f"o{n}", fair_key=f"f{n}")
+    for grant in d.claim(20):
+        d.complete(*grant)
+    d.now_ms += d.machine.settings.tombstone_keep_ms
+    ring(d)
+    left = {key[:2] for key, _ in d.txn.scan(Table.KEYS, b"\0", None, 1_000)}
+    assert left == {keys.fair_mark()[:2], b"fk"}, "of turns, until the name of the queue is forgotten"
+
+
+def test_listed_as_pending() -> None:
+    d = opened()
+    d.submit(1, 2, 3, concurrency_key=("k", 1))
+    d.claim(1)
+    found, _ = queries.list_tasks(d.txn, {"state": "pending"}, 10, None)
+    assert {task["id"] for task in found} == {id_of(2), id_of(3)}
+
+
+def test_listed_once() -> None:
+    d = opened()
+    d.submit(1, 2, 3, concurrency_key=("k", 2))
+    (id, fence), _ = d.claim(2)
+    d.fail(id, fence)
+    found, _ = queries.list_tasks(d.txn, {"state": ["scheduled", "pending", "running"]}, 10, None)
+    assert [task["id"] for task in found] == [id_of(3), id_of(2), id_of(1)]
+
+
+def test_another_rate_holds_at_once() -> None:
+    d = opened(key_rate="1/h")
+    d.submit(1, 2, rate_key=("of the queue", ""))
+    d.submit(3, 4, rate_key=("own", "2/h"))
+    assert len(d.claim(4)) == 2
+    d.do(c.QueueSet(d.operation(), "default", "ana", [["key_rate", "10/s"]]))
+    d.submit(5, rate_key=("own", "10/s"))
+    assert d.claim(4) == []
+    d.now_ms += 100
+    ring(d)
+    assert [id for id, _ in d.claim(4)] == [id_of(2), id_of(4)]
+
+
+def test_one_that_was_in_reach_when_its_limit_closed_steps_back_from_a_claim() -> None:
+    d = Driver()
+    d.open(types=("echo", "other"))
+    for n in range(6):  # the later ones come first, so all are in reach
+        d.submit(n, priority=100 + n, concurrency_key=("c", 1), rate_key=(f"r{n}", ""))
+    assert [id for id, _ in d.claim()] == [id_of(5)]
+    assert ready(d) == 1
+    d.submit(7, type="other", priority=200)
+    assert [id for id, _ in d.claim(5)] == [id_of(7)]
+    assert ready(d) == 0

@@ -1,0 +1,113 @@
+"""Limits of queues: whom the leader wakes, when, and what is said of a task that is held up."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Timer
+from tq.statemachine.limits.queue_limits import QueueLimits
+from tq.statemachine.views import queries
+
+
+def opened(**settings: Any) -> Driver:
+    d = Driver()
+    d.open()
+    limit(d, **settings)
+    return d
+
+
+def limit(d: Driver, **settings: Any) -> dict[tuple[int, int], int]:
+    """What can be claimed since then."""
+    applied = d.apply(c.QueueSet(d.operation(), "default", "ana", [list(pair) for pair in settings.items()]))
+    assert isinstance(applied.answers[0], dict)
+    return applied.ready
+
+
+def why(d: Driver, n: int) -> str:
+    return queries.explain(d.txn, id_of(n), d.now_ms, None)[0]
+
+
+def test_who_waits_is_woken_for_what_may_start() -> None:
+    d = opened(concurrency=2)
+    spec = [c.Submit([])]
+    assert d.apply(*spec).ready == {}
+    d.submit(1, 2, 3, 4)
+    assert d.machine.free(0) == 2
+    (first, second) = d.claim(5)
+    assert not d.machine.has_ready(["default"], ["echo"])
+    assert why(d, 3) == "pending: queue 'default' runs 2 of at most 2 at once; the end of one makes room"
+    applied = d.apply(c.Report(b"s" * 16, [[*first, 0, ["t", b""]]], 0))
+    assert applied.ready == {(0, 0): 1}
+    assert d.apply(c.LeasesExpire([list(second)])).ready == {(0, 0): 2}
+    assert limit(d, concurrency=None) == {(0, 0): 3}
+
+
+def test_nothing_is_written_while_a_limit_holds() -> None:
+    d = opened(rate="10/s")
+    d.submit(1, 2)
+    assert len(d.claim(2)) == 1
+    due = queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings)
+    assert due == START_MS + 100
+    assert not d.machine.has_ready(["default"], ["echo"])
+    assert why(d, 2) == "pending: queue 'default' starts at most 10/s; the next one may start in 100 ms"
+    digest = d.digest()
+    assert d.claim(2) == []
+    assert d.digest() == digest
+    d.now_ms += 100
+    applied = d.apply(c.Advance(int(Timer.QUEUE_LIMIT), 500, 0))
+    assert applied.answers == [1]
+    assert applied.ready == {(0, 0): 1}
+    assert len(d.claim(2)) == 1
+    assert queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings) is None, "nobody waits"
+
+
+def test_a_queue_without_a_rate_leaves_nothing_behind() -> None:
+    d = Driver()
+    d.open()
+    d.submit(1, 2)
+    before = d.digest()
+    limit(d, rate="10/s")
+    limit(d, rate=None)
+    d.now_ms += d.machine.settings.tombstone_keep_ms
+    d.advance(Timer.OPERATION)
+    d.restart()
+    assert d.machine.has_ready(["default"], ["echo"])
+    assert before != d.digest(), "log time and format"
+
+
+def test_tasks_of_a_limited_queue_do_not_wait_at_a_worker() -> None:
+    d = opened(concurrency=5)
+    d.submit(1, 2, 3)
+    ahead = [len(d.do(c.ClaimAhead(SESSION, seq, [], 3, slots))) for seq, slots in ((100, 1), (101, 0), (102, 2))]
+    assert ahead == [1, 0, 2]
+
+
+def test_another_rate_holds_at_once() -> None:
+    d = opened(rate="1/h")
+    d.submit(1, 2)
+    assert len(d.claim(2)) == 1
+    assert limit(d, rate="10/s") == {}
+    assert queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings) == START_MS + 100
+    d.now_ms += 100
+    assert d.apply(c.Advance(int(Timer.QUEUE_LIMIT), 500, 0)).ready == {(0, 0): 1}
+    assert len(d.claim(2)) == 1
+
+
+def test_an_entry_looks_only_at_limits_of_queues_that_it_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There may be one for each customer."""
+    d = Driver()
+    for n in range(5):
+        d.submit(n, queue=f"q{n}")
+        d.do(c.QueueSet(d.operation(), f"q{n}", "ana", [["concurrency", 1], ["rate", "1/s"]]))
+    looked = []
+    free = QueueLimits.free
+    monkeypatch.setattr(
+        QueueLimits, "free", lambda self, queue, now_ms: looked.append(queue) or free(self, queue, now_ms)
+    )
+    d.submit(10, queue="q3")
+    d.submit(11, queue="free")
+    assert set(looked) == {d.machine.number_of_queue("q3"), d.machine.number_of_queue("free")}

@@ -1,0 +1,24 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.statemachine.driver import Driver, id_of
+from tq.model.task_spec import Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.schedules import app_declared
+from tq.statemachine.schedules.schedule_spec import NO_ID
+
+
+def test_the_end_of_one_of_many_workers_looks_at_no_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They may all end at once, and have the same ones."""
+    driver = Driver()
+    plan = {"expression": "@daily", "task": encode(Spec(NO_ID, "echo", b""))}
+    for n in (1, 2, 3):
+        driver.open(id_of(n))
+        driver.do(c.CronsDeclare(id_of(n), [["nightly", plan], ["report", plan]]))
+    settled = []
+    monkeypatch.setattr(app_declared, "_settle", lambda _entry, id: settled.append(id))
+    driver.do(c.SessionsEnd([id_of(1), id_of(2)]))
+    assert not settled
+    driver.do(c.SessionClose(id_of(3)))
+    assert len(settled) == 2

@@ -1,0 +1,126 @@
+"""Formats of entries: what an old log gives, what a new one needs, and who stops at it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
+from tq.errors import InvalidRequest, Unsupported
+from tq.model import cbor, task_spec
+from tq.model.enums import Outcome
+from tq.statemachine import commands as c
+from tq.statemachine import format_version
+from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.commands import FORMAT
+from tq.statemachine.decode import encode
+from tq.statemachine.views.filters import Filter
+from tq.store import keys
+from tq.store.tables import Table
+
+QUEUE_SET = c.QueueSet(b"operation-------", "mail", "ana", [["paused", True]])
+
+
+def format_in(entry: bytes) -> int:
+    number: int = cbor.loads(entry)[0]
+    return number
+
+
+def test_an_entry_needs_no_more_than_its_commands() -> None:
+    old = c.Claim(SESSION, 1, [], 1)
+    assert format_in(encode_entry(1, [])) == 1
+    assert format_in(encode_entry(1, [old])) == 1
+    assert format_in(encode_entry(1, [old, QUEUE_SET, old])) == 2
+
+
+def test_a_format_is_there_for_a_command_an_option_or_better_rules() -> None:
+    assert (c.QueueSet.SINCE, c.Checkpoint.SINCE, c.NamesForget.SINCE) == (2, 2, 3)
+    assert max([*(cls.SINCE for cls in c.Command.__subclasses__()), *task_spec.WANTS.values()]) == FORMAT
+
+
+def test_what_makes_workflows_wants_the_rules_made_for_them() -> None:
+    plain, chained = (
+        c.Submit([task_spec.encode(task_spec.Spec(id_of(1), "t", b"", depends_on=edges))])
+        for edges in ((), ((id_of(2), 0),))
+    )
+    keyed = c.Submit([task_spec.encode(task_spec.Spec(id_of(1), "t", b"", order_key="o"))])
+    left = c.Report(SESSION, [[id_of(1), 1, int(Outcome.FOLLOW), [id_of(2), ""]]], 0)
+    failed, unmet = (
+        c.Report(SESSION, [[id_of(1), 1, int(Outcome.FAIL), [["E", "m", "t"], True, None, *more]]], 0)
+        for more in ([], [True])
+    )
+    for command, least, wanted in (
+        (plain, 1, 1), (keyed, 3, 3), (chained, 3, c.WORKFLOW_RULES), (left, 3, c.WORKFLOW_RULES),
+        (failed, 1, 1), (unmet, 4, 4),
+        (c.SubmitGroups([], []), 3, c.WORKFLOW_RULES), (c.Retry(id_of(1), []), 1, 1),
+    ):  # fmt: skip
+        assert (format_version.format_of([command]), format_version.wanted_by([command])) == (least, wanted)
+
+
+def test_in_an_old_entry_new_commands_do_not_exist() -> None:
+    """As that version answered: the state of an old log stays what it was."""
+    d = Driver(format_=None)
+    before = d.digest()
+    d.index += 1
+    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.loads(encode(QUEUE_SET))]])).answers
+    assert isinstance(answer, Unsupported)
+    assert d.digest() == before
+
+
+def test_in_an_old_entry_filters_are_short() -> None:
+    d = Driver(format_=None)
+    long = c.JobStart(b"operation-------", 1, Filter(worker="w").command())
+    d.index += 1
+    assert format_in(encode_entry(1, [long])) == 2
+    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [encode(long)]])).answers
+    assert isinstance(answer, InvalidRequest)
+    assert d.txn.count(Table.JOBS) == 0
+    assert isinstance(d.do(long), list)
+
+
+@pytest.mark.parametrize("number", [0, FORMAT + 1, True, "1", None])
+def test_an_unknown_format_stops_the_node(number: object) -> None:
+    with pytest.raises(AssertionError, match="upgrade"):
+        Driver().machine.apply(9, cbor.dumps([number, START_MS, []]))
+
+
+def test_the_highest_format_stands_in_the_state() -> None:
+    d = Driver(format_=None)
+    d.submit(1)
+    assert d.txn.get(Table.META, keys.FORMAT) is None, "a log without new commands leaves what it always left"
+    d.do(QUEUE_SET)
+    assert format_version.stored(d.txn) == 2
+    d.submit(2)
+    d.restart()
+    d.submit(3)
+    assert format_version.stored(d.txn) == 2
+
+
+def test_a_state_of_a_later_format_is_not_worked_on() -> None:
+    """A copy of the state, or a store, that a newer version made."""
+    d = Driver(format_=None)
+    format_version.store(d.txn, FORMAT + 1)
+    with pytest.raises(AssertionError, match=f"format {FORMAT + 1}.*upgrade"):
+        Machine(d.txn)
+
+
+def test_a_log_of_format_1_gives_the_state_it_gave() -> None:
+    """Its entries, and the digest of the state behind them, were written by the last version that had no other: they
+    are never made anew. There is every command in them but the one that closes a session, and timers of every kind."""
+    *log, digest = map(bytes.fromhex, (Path(__file__).parent / "log_of_format_1.txt").read_text().split())
+    d = Driver(format_=None)
+    for index, entry in enumerate(log, d.index + 1):
+        assert format_in(entry) == 1
+        d.machine.apply(index, entry)
+    assert d.digest() == digest
+    assert [d.state(n) for n in (4, 6, 8)] == ["completed"] * 3
+
+
+def test_an_option_has_its_format_however_its_number_is_written() -> None:
+    fields = cbor.dumps([id_of(1), "t", b"", "default", 150, {}])[:-1]
+    for number, format_ in task_spec.SINCE.items():
+        head = bytes((number,)) if number < 24 else bytes((0x18, number))
+        for written in (head, bytes((0x18, number)), bytes((0x19, 0, number)), bytes((0x1A, 0, 0, 0, number))):
+            assert task_spec.format_of([fields + b"\xa1" + written + b"\x01"]) == format_, (number, written)
+    assert task_spec.format_of([fields + b"\xa1\x01\x61a"]) == 1

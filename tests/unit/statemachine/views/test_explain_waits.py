@@ -1,0 +1,48 @@
+"""What is said of functions that wait, and of questions."""
+
+from __future__ import annotations
+
+from tests.unit.statemachine.driver import Driver, id_of
+from tq import limits
+from tq.model.enums import Outcome
+from tq.statemachine import commands as c
+from tq.statemachine.views.explain import explain
+
+HOUR = limits.HOUR_MS
+
+
+def why(d: Driver, n: int) -> str:
+    return explain(d.txn, id_of(n), d.now_ms, None)[0]
+
+
+def test_what_a_function_waits_for() -> None:
+    d = Driver()
+    d.open()
+    d.submit(2, 3, type="allowed", queue="support", promise=True)
+    d.submit(1)
+
+    def wait(*ids: bytes, until_ms: int | None = None) -> str:
+        ((_id, fence),) = d.claim()
+        d.report(id_of(1), fence, Outcome.WAIT, [[[id, True] for id in ids], until_ms, True])
+        d.now_ms += HOUR
+        return why(d, 1)
+
+    asked = f"waiting for the answer to 'allowed' in queue 'support', for 1 h now: task {id_of(2).hex()}"
+    assert wait(id_of(2), id_of(3)) == f"{asked}, and for 1 more"
+    assert explain(d.txn, id_of(1), d.now_ms, None)[1]["question"] == id_of(2)
+    assert why(d, 2) == "waiting for an answer, for 1 h now"
+    d.do(c.Settle(id_of(3), [int(Outcome.COMPLETE), ["", b""]], "ana"))
+    asked = asked.replace("1 h", "2 h")
+    assert wait(id_of(2), until_ms=d.now_ms + 3 * HOUR) == f"{asked}; it goes on in 2 h in any case"
+    d.now_ms += 2 * HOUR
+    d.advance(c.Timer.WAKE)
+    assert wait(until_ms=d.now_ms + 53 * HOUR) == "waiting: its function sleeps for another 2 d 4 h"
+
+
+def test_who_has_answered() -> None:
+    d = Driver()
+    d.submit(1, 2, type="allowed", promise=True)
+    d.do(c.Settle(id_of(1), [int(Outcome.COMPLETE), ["", b""]], "ana"))
+    d.do(c.Settle(id_of(2), [int(Outcome.FAIL), ["", "nobody is here", ""]], "ana"))
+    assert why(d, 1) == "completed: answered by ana"
+    assert why(d, 2) == "dead: there will be no answer; last error: nobody is here"

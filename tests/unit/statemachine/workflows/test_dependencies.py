@@ -1,0 +1,125 @@
+"""Graphs of tasks that are larger than a script can tell: slices, and what is told of a task on the way."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from tests.unit.statemachine.driver import Driver, id_of
+from tq import limits
+from tq.model.enums import SubmitOutcome
+from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_SUCCESS, Spec, encode
+from tq.statemachine.commands import Cancel, DependentsStep, Purge, Retry, Submit
+from tq.statemachine.tasks.batch_order import in_order
+from tq.statemachine.views import queries
+from tq.statemachine.workflows import dependency_edges
+
+
+def child(number: int, *parents: int, on: int = ON_SUCCESS, **more: Any) -> bytes:
+    depends_on = tuple(sorted((id_of(parent), on) for parent in parents))
+    return encode(Spec(id_of(number), "echo", b"", depends_on=depends_on, **more))
+
+
+def settle(d: Driver) -> int:
+    """Entries until all are told."""
+    steps = 0
+    while dependency_edges.has_news(d.txn):
+        d.do(DependentsStep())
+        steps += 1
+    return steps
+
+
+def test_a_task_with_many_children_tells_them_in_slices_and_in_order() -> None:
+    d = Driver()
+    d.submit(1)
+    for start in range(2, 2_502, 500):
+        d.do(Submit([child(number, 1) for number in range(start, start + 500)]))
+    d.do(Cancel([id_of(1)], 0))
+    assert d.machine.tasks["skipped"] == limits.DEPENDENTS_SLICE
+    why, facts = queries.explain(d.txn, id_of(1_102), d.now_ms, None)
+    assert (why, facts["ahead"]) == ("waiting: all that it depends on has ended; 100 are told so before it", 100)
+
+    d.do(Cancel([id_of(1_102)], 0))  # it can still be reached
+    d.do(Retry(b"o" * 16, [id_of(1)]))  # and the verdict holds, until those that were skipped are taken along
+    assert settle(d) <= 6
+    assert {name: n for name, n in d.machine.tasks.items() if n} == {"cancelled": 1, "pending": 1, "waiting": 2_499}
+
+
+def test_slices_of_any_size_lead_to_the_same_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    chance = random.Random(5)
+    batch = [
+        child(
+            n,
+            *chance.sample(range(1, n), min(n - 1, chance.randrange(4))),
+            on=chance.choice([ON_SUCCESS, ON_FAILURE, ON_DONE]),
+        )
+        for n in range(1, 200)
+    ]
+    ends = []
+    for size in (1_000, 1, 7):
+        monkeypatch.setattr(limits, "DEPENDENTS_SLICE", size)
+        d = Driver()
+        d.do(Submit(batch))
+        d.do(Cancel([id_of(1), id_of(3)], 0))
+        settle(d)
+        d.do(Retry(b"o" * 16, [id_of(1)]))
+        settle(d)
+        ends.append([queries.get_task(d.txn, id_of(n), 0)["state"] for n in range(1, 200)])
+    assert ends[0] == ends[1] == ends[2]
+    assert {"skipped", "waiting", "pending"} <= set(ends[0])
+
+
+def test_a_chain_of_ten_thousand_is_skipped_in_as_many_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    d = Driver()
+    d.submit(1)
+    for start in range(2, 10_002, 1_000):
+        d.do(Submit([child(number, number - 1) for number in range(start, start + 1_000)]))
+    d.do(Cancel([id_of(1)], 0))
+    assert settle(d) <= 2 * 10_000 // limits.DEPENDENTS_SLICE
+    assert d.machine.tasks["skipped"] == 10_000
+
+
+def test_too_many_edges_in_a_request_are_refused() -> None:
+    d = Driver()
+    d.do(Submit([encode(Spec(id_of(n), "echo", b"")) for n in range(1, 1_001)]))
+    batch = [child(5_000 + n, *range(1, 1_001)) for n in range(11)]
+    answers = d.do(Submit(batch))
+    assert [item[0] for item in answers] == [SubmitOutcome.CREATED] * 10 + [SubmitOutcome.INVALID]
+    assert "10,000 dependencies" in answers[-1][3][1]
+
+
+def test_a_cycle_is_named() -> None:
+    (first, *_) = Driver().do(Submit([child(1, 2), child(2, 3), child(3, 1)]))
+    cycle = " → ".join(id_of(n).hex() for n in (1, 2, 3, 1))
+    assert first[3][1] == f"these tasks depend on each other: {cycle}"
+
+
+def test_the_order_of_a_batch() -> None:
+    a, b, c, d, e = (bytes((n,)) for n in b"abcde")
+    assert in_order({a: [c], b: [], c: [e], d: [d]}) == ([c, a, b, d], {d: [d]})
+    assert in_order({a: [b], b: [a], c: [a]}) == ([b, a, c], {a: [a, b], b: [a, b]})
+    assert in_order({a: [b], b: [c, d], c: [b], d: [a]})[1].keys() == {a, b, c, d}, (
+        "in a circle by way of one that is in another"
+    )
+
+
+def test_what_is_explained() -> None:
+    d = Driver()
+    d.submit(1)
+    d.do(Submit([child(2, 1), child(3, 1, 2), child(4, 3, on=ON_FAILURE)]))
+    one, two = id_of(1).hex(), id_of(2).hex()
+
+    def why(number: int) -> str:
+        return queries.explain(d.txn, id_of(number), d.now_ms, None)[0]
+
+    assert why(2) == f"waiting for the success of task {one}, which is pending"
+    assert why(3) == f"waiting for the success of task {one}, which is pending, and for 1 more"
+    d.do(Cancel([id_of(2)], 0))
+    assert why(3) == (
+        f"skipped: it depends on the success of task {two}, which is cancelled; a retry of that one takes it along"
+    )
+    assert d.state(4) == "pending"
+    d.do(Purge(b"o" * 16, [id_of(2), id_of(3)]))
+    assert queries.get_task(d.txn, id_of(4), 0)["depends_on"] == [[id_of(3), "failure"]]

@@ -1,0 +1,54 @@
+"""Members that a group can do without, and the one that is to blame."""
+
+from __future__ import annotations
+
+from tests.unit.statemachine.driver import Driver, id_of
+from tq.model.task_spec import Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.views import queries
+
+GROUP = b"g" * 16
+
+
+def grouped(d: Driver, *specs: Spec, steps: tuple[int, ...] = ()) -> None:
+    ids = [spec.id for spec in specs]
+    members = [id for id in ids if id not in map(id_of, steps)]
+    row = [GROUP, "all", None, members, list(map(id_of, steps))]
+    items, groups = d.do(c.SubmitGroups(list(map(encode, specs)), [row], None))
+    assert [item[3] for item in (*items, *groups) if item] == [None] * len(list(filter(None, (*items, *groups))))
+
+
+def state(d: Driver) -> str:
+    found: str = queries.get_task(d.txn, GROUP, 0)["state"]
+    return found
+
+
+def test_a_member_that_was_replaced_is_not_needed() -> None:
+    d = Driver()
+    d.open()
+    grouped(d, Spec(id_of(1), "echo", b"", debounce=("k", 1_000, 0)), Spec(id_of(2), "echo", b""))
+    other = encode(Spec(id_of(3), "echo", b"", debounce=("k", 1_000, 0)))
+    d.do(c.SubmitGroups([other], [[b"h" * 16, "other", None, [id_of(3)], []]]))  # so it cannot take that place
+    members = queries.get_task(d.txn, GROUP, 0)["members"]
+    assert (d.state(1), members["unneeded"], members["failed"]) == ("cancelled", 1, 0)
+    ((id, fence),) = d.claim()
+    d.fail(id, fence, permanent=True)
+    assert state(d) == "dead"
+    d.do(c.Retry(d.operation(), [GROUP], 0))
+    assert (d.state(1), d.state(2)) == ("cancelled", "pending")
+    d.complete(*d.claim()[0])
+    assert state(d) == "completed"
+
+
+def test_the_one_is_named_that_failed_not_one_that_was_skipped_because_of_it() -> None:
+    d = Driver()
+    d.open()
+    d.submit(9, type="other")
+    parents = {1: id_of(2), 3: id_of(9)}
+    specs = [Spec(id_of(n), "echo", b"", depends_on=((parents[n], 0),) if n in parents else ()) for n in (1, 2, 3)]
+    grouped(d, *specs, steps=(2,))
+    d.do(c.Cancel([id_of(9)], 0))
+    d.fail(*d.claim()[0], permanent=True)
+    why, facts = queries.explain(d.txn, GROUP, d.now_ms, None)
+    assert f"the first is {id_of(2).hex()}, which is dead" in why
+    assert facts["failed_members"] == [[id_of(2), "dead"], [id_of(9), "cancelled"]]

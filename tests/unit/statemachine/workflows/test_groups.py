@@ -1,0 +1,289 @@
+"""Large groups, and the bounds of all. The rules themselves are told by
+tests/simulation/statemachine/scripts/groups*.txt, and compared with a naive model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.unit.statemachine.driver import SESSION, Counting, Driver, id_of
+from tq import limits
+from tq.errors import from_wire
+from tq.model.enums import Feature, Outcome, State, SubmitOutcome
+from tq.model.task_spec import ON_DONE, Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Timer
+from tq.statemachine.views import queries
+from tq.statemachine.workflows import group
+from tq.statemachine.workflows.parent_results import INPUTS_AT
+
+GROUP, OTHER = b"g" * 16, b"o" * 16
+
+
+def specs(numbers: range, **fields: Any) -> list[bytes]:
+    return [encode(Spec(id=id_of(n), **{"type": "echo", "payload": b"", **fields})) for n in numbers]
+
+
+def grown(d: Driver, id: bytes, numbers: range) -> None:
+    """A closed group of these, made in parts."""
+    for first in numbers[::1_000]:
+        part = range(first, min(first + 1_000, numbers.stop))
+        row = [id, "many" if first == numbers.start else None, 60_000, list(map(id_of, part)), []]
+        items, groups = d.do(c.SubmitGroups(specs(part), [row], None))
+        assert set(items) == {0}
+        assert groups[0][3] is None
+    d.do(c.SubmitGroups([], [[id, None, None, [], []]], None))
+
+
+def counts(d: Driver, id: bytes = GROUP) -> dict[str, int]:
+    members: dict[str, int] = queries.get_task(d.txn, id, 0)["members"]
+    return members
+
+
+def test_what_is_done_to_all_is_done_in_slices() -> None:
+    d = Driver()
+    grown(d, GROUP, range(2_200))
+    assert d.do(c.Cancel([GROUP], 0)) == [[State.RUNNING, None]]
+    done = [counts(d)["cancelled"]]
+    while queries.has_news(d.txn):
+        d.do(c.DependentsStep())
+        done.append(counts(d)["cancelled"])
+    assert done[-1] == 2_200
+    steps = [late - early for early, late in zip([0, *done], done, strict=False)]
+    assert max(steps) <= limits.DEPENDENTS_SLICE // limits.GROUP_WORK_COST
+    assert queries.get_task(d.txn, GROUP, 0)["state"] == "cancelled"
+
+
+@pytest.mark.parametrize("failed", [0, 1_999])
+def test_a_retried_group_goes_on_at_once_wherever_its_failed_member_stands(failed: int) -> None:
+    """Who waits for it, or for what follows it, must not be told of the old end."""
+    d = Driver()
+    d.open()
+    grown(d, GROUP, range(2_000))
+    d.submit(9_000, type="total", depends_on=((GROUP, 0),))
+    d.do(c.Cancel([id_of(failed)], 0))
+    for _ in range(2):
+        done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
+        d.do(c.Report(SESSION, done, 0))
+    assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["dead", "skipped"]
+    assert d.do(c.Retry(b"r" * 16, [GROUP], 0)) == [[State.RUNNING, None]]
+    assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["running", "waiting"]
+    while queries.has_news(d.txn):
+        d.do(c.DependentsStep())
+    done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
+    d.do(c.Report(SESSION, done, 0))
+    assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["completed", "pending"]
+
+
+def test_nobody_waits_for_a_large_group() -> None:
+    """Neither another one, nor who depends on what has ended."""
+    d = Driver()
+    d.open()
+    grown(d, GROUP, range(3_000))
+    grown(d, OTHER, range(5_000, 5_010))
+    d.do(c.Cancel([GROUP], 0))
+    d.do(c.Cancel([OTHER], 0))
+    d.do(c.DependentsStep())
+    assert counts(d, OTHER)["cancelled"] == 10
+    assert counts(d)["pending"] > 500
+    d.submit(9_000, type="first")
+    d.submit(9_001, depends_on=((id_of(9_000), 2),))
+    d.do(c.Cancel([id_of(9_000)], 0))
+    assert queries.get_task(d.txn, id_of(9_001), 0)["state"] == "pending"
+    assert counts(d)["pending"]
+
+
+def test_a_large_group_ends_with_its_last_member_and_leaves_whole() -> None:
+    d = Driver()
+    d.open()
+    grown(d, GROUP, range(2_000))
+    d.submit(9_000, type="total", depends_on=((GROUP, 0),))
+    for _ in range(2):
+        assert queries.get_task(d.txn, id_of(9_000), 0)["state"] == "waiting"
+        done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
+        d.do(c.Report(SESSION, done, 0))
+    assert queries.get_task(d.txn, id_of(9_000), 0)["state"] == "pending"
+    assert d.do(c.Purge(b"p" * 16, [GROUP])) == [[State.COMPLETED, None]]
+    while queries.has_news(d.txn):
+        d.do(c.DependentsStep())
+    assert group.read(d.txn, GROUP) is None
+    assert queries.counts(d.txn)["completed"] == 0
+    assert not group.places(d.txn, GROUP, b"", 10)
+
+
+def test_pages_of_members_are_in_the_order_of_submission() -> None:
+    d = Driver()
+    grown(d, GROUP, range(25))
+    found, cursor = queries.group_members(d.txn, GROUP, 0, 10, None)
+    while cursor is not None:
+        page, cursor = queries.group_members(d.txn, GROUP, 0, 10, cursor)
+        found += page
+    assert [task["id"] for task in found] == list(map(id_of, range(25)))
+
+
+@pytest.mark.parametrize(
+    ("name", "bound", "why"),
+    [
+        ("GROUP_MEMBERS_MAX", 1, "at most 1 members"),
+        ("GROUP_DEPTH_MAX", 1, "at most 1 deep"),
+        ("GROUP_QUEUES_MAX", 1, "in at most 1 queues"),
+    ],
+)
+def test_bounds(monkeypatch: pytest.MonkeyPatch, name: str, bound: int, why: str) -> None:
+    monkeypatch.setattr(limits, name, bound)
+    d = Driver()
+    tasks = [*specs(range(1)), *specs(range(1, 2), queue="other")]
+    rows = [[GROUP, "outer", None, [id_of(0), OTHER], []], [OTHER, "inner", None, [id_of(1)], []]]
+    _, groups = d.do(c.SubmitGroups(tasks, rows, None))
+    assert why in next(from_wire(item[3]).message for item in groups if item[0] == SubmitOutcome.INVALID)
+    assert sum(queries.counts(d.txn).values()) == 0, "nothing is kept of it"
+
+
+def test_a_task_cannot_have_the_id_of_a_group() -> None:
+    d = Driver()
+    grown(d, GROUP, range(1))
+    (item,) = d.do(c.Submit([encode(Spec(id=GROUP, type="echo", payload=b""))]))
+    assert from_wire(item[3]).code == "CONFLICT"
+    d.submit(5)
+    _, (refused,) = d.do(c.SubmitGroups([], [[id_of(5), "g", None, [], []]], None))
+    assert from_wire(refused[3]).code == "CONFLICT"
+
+
+def test_a_running_member_adds_to_its_own_group() -> None:
+    """It need not know which one, and does not close it; and only while it runs."""
+    d = Driver()
+    d.open()
+    d.do(c.SubmitGroups(specs(range(1)), [[GROUP, "many", 60_000, [id_of(0)], []]], None))
+    d.submit(5)
+    (own, other) = d.claim(2)
+
+    def add(n: int, by: tuple[bytes, int]) -> Any:
+        _, (item,) = d.do(c.SubmitGroups(specs(range(n, n + 1)), [[by[0], None, None, [id_of(n)], []]], list(by)))
+        return from_wire(item[3]).message if item[3] else item[2]
+
+    assert add(1, own) == GROUP
+    assert queries.get_task(d.txn, GROUP, 0)["open"] is True
+    assert "is in no group" in add(2, other)
+    d.complete(*own)
+    assert "an attempt that is over" in add(2, own)
+    assert add(1, own) == GROUP, "what was sent again was done"
+
+
+@pytest.mark.parametrize("end", ["completed", "dead", None])
+def test_later_members_may_depend_on_what_earlier_ones_do(end: str | None) -> None:
+    """Whatever has become of that meanwhile. On nothing else that may wait for the group."""
+    d = Driver()
+    d.open()
+    d.submit(1)
+    d.do(c.Submit(specs(range(2, 4), depends_on=((id_of(1), 0),))))
+
+    def add(n: int, parent: int, name: str | None = None) -> Any:
+        spec = specs(range(n, n + 1), depends_on=((id_of(parent), 0),))
+        _, (item,) = d.do(c.SubmitGroups(spec, [[GROUP, name, 60_000, [id_of(n)], []]], None))
+        return None if item[3] is None else from_wire(item[3]).message
+
+    assert add(4, 2, "many") is None
+    if end is not None:
+        d.complete(*d.claim(1)[0])
+        parent = d.claim(1)[0]
+        _ = d.complete(*parent) if end == "completed" else d.fail(*parent, permanent=True)
+        assert d.state(2) == end
+    assert add(5, 2) is None
+    assert "may itself wait for the group" in add(6, 3)
+
+
+def shown(d: Driver, group_id: bytes) -> list[tuple[bytes, str]]:
+    found, _cursor = queries.group_members(d.txn, group_id, 0, 100, None)
+    return [(task["id"], task["state"]) for task in found]
+
+
+def handed(d: Driver, taker: int) -> list[tuple[bytes, str]]:
+    """What a new task that takes the results of the group gets. It completes."""
+    taking = b"taking".ljust(16, b"-")
+    d.open(taking, types=("taker", Feature.INPUTS))
+    spec = Spec(id_of(taker), "taker", b"", depends_on=((GROUP, ON_DONE),), inputs=((GROUP, ""),))
+    d.do(c.Submit([encode(spec)]))
+    (grant,) = queries.hand_out(d.txn, d.do(c.Claim(taking, d.index, [], 1)))
+    d.complete(id_of(taker), grant[3])
+    return [(row[1], row[2]) for row in grant[INPUTS_AT][1]]
+
+
+def test_each_call_has_its_place() -> None:
+    """Also where two calls are one task, one was replaced, or one was purged."""
+    d = Driver()
+    d.open()
+    once = [Spec(id_of(n), "echo", b"", unique=("same", 1)) for n in (1, 2)]
+    late = [Spec(id_of(n), "echo", b"", debounce=("key", 1_000, 0)) for n in (3, 4)]
+    calls = [once[0], late[0], Spec(id_of(5), "echo", b""), once[1], late[1]]
+    make = c.SubmitGroups([encode(spec) for spec in calls], [[GROUP, "g", 60_000, [spec.id for spec in calls], []]])
+    d.do(make)
+    d.do(make)  # sent again, it gives no others
+    grow = c.SubmitGroups(
+        [encode(Spec(id_of(6), "echo", b"", unique=("same", 1)))], [[GROUP, None, None, [id_of(6)], []]]
+    )
+    for _ in range(2):
+        assert d.do(grow)[0][0][2] == id_of(1)
+    d.now_ms += 1_000
+    d.advance(Timer.DUE)
+    for id, fence in d.claim(9):
+        d.complete(id, fence)
+    places = [(id_of(n), "completed") for n in (1, 4, 5, 1, 4, 1)]
+    assert shown(d, GROUP) == places
+    assert handed(d, 50) == places
+    d.do(c.Purge(d.operation(), [id_of(5), id_of(1)]))
+    assert shown(d, GROUP) == [(id, "purged" if id in (id_of(5), id_of(1)) else state) for id, state in places]
+    d.do(c.Purge(d.operation(), [GROUP]))
+    assert group.read(d.txn, GROUP) is None
+    assert not group.places(d.txn, GROUP, b"", 10)
+
+
+def test_the_reason_is_said_first_and_not_what_followed_from_it() -> None:
+    """One task is in the group of others: so this group cannot be made, nor what waits for it."""
+    d = Driver()
+    once = [Spec(id_of(n), "echo", b"", unique=("logo", 1)) for n in (1, 2)]
+    d.do(c.SubmitGroups([encode(once[0])], [[GROUP, "a", None, [id_of(1)], []]]))
+    second = id_of(200)
+    page = Spec(id_of(3), "page", b"", depends_on=((second, 0),))
+    mail = Spec(id_of(4), "mail", b"", depends_on=((id_of(3), 0),))
+    outer = id_of(201)
+    rows = [[second, "b", None, [id_of(2)], []], [outer, "c", None, [id_of(4)], []]]
+    tasks, groups = d.do(c.SubmitGroups([encode(page), encode(mail), encode(once[1])], rows))
+    assert [item[0] for item in [*tasks, *groups]] == [
+        *[SubmitOutcome.NOT_DONE] * 3,
+        SubmitOutcome.CONFLICT,
+        SubmitOutcome.NOT_DONE,
+    ]
+    assert "another group" in from_wire(groups[0][3]).message
+    alone = [
+        Spec(id_of(5), "echo", b"", depends_on=((id_of(99), 0),)),
+        Spec(id_of(6), "echo", b"", depends_on=((id_of(5), 0),)),
+    ]
+    refused = [from_wire(item[3]).message for item in d.do(c.Submit([encode(spec) for spec in reversed(alone)]))]
+    assert refused[1] in refused[0], "the reason stands in what followed from it, if that is answered, too"
+
+
+def test_why_a_group_has_failed_costs_a_look_at_its_members() -> None:
+    """Not at those of another one, because of which it was skipped, for each of them."""
+    size = 300
+    d = Driver()
+    d.open(types=("first",))
+    first, second = id_of(5_000), id_of(5_001)
+    for id, start, options in ((first, 1, {}), (second, 1_001, {"type": "second", "depends_on": ((first, 0),)})):
+        specs = [Spec(id_of(start + n), **{"type": "first", "payload": b"", **options}) for n in range(size)]
+        d.do(c.SubmitGroups([encode(spec) for spec in specs], [[id, "g", None, [spec.id for spec in specs], []]]))
+    taker = Spec(id_of(9_000), "taker", b"", depends_on=((second, ON_DONE),), inputs=((second, "all"),))
+    d.do(c.Submit([encode(taker)]))
+    *done, (last, fence) = d.claim(size)
+    d.do(c.Report(SESSION, [[id, mine, int(Outcome.COMPLETE), ["", b""]] for id, mine in done], 0))
+    d.fail(last, fence, permanent=True)
+    taking = b"taking".ljust(16, b"-")
+    d.open(taking, types=("taker", Feature.INPUTS))
+    grants = d.do(c.Claim(taking, d.index, [], 1))
+    for look in (
+        lambda txn: queries.explain(txn, second, d.now_ms, None)[1]["failed_members"],
+        lambda txn: [[row[1], row[2]] for row in queries.hand_out(txn, grants)[0][INPUTS_AT][1]],
+    ):
+        txn = Counting(d.txn)
+        assert set(map(tuple, look(txn))) == {(last, "dead")}
+        assert txn.looks < 20 * size

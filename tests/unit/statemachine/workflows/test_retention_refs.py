@@ -1,0 +1,246 @@
+"""A workflow is kept as a whole: who retries on Monday what died on Friday, and who asks for the steps of what takes
+days."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Any
+
+import attrs
+import pytest
+
+from tests.unit.statemachine.driver import Counting, Driver, id_of
+from tq.model.enums import Feature, Outcome
+from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Spec, encode
+from tq.statemachine import commands as c
+from tq.statemachine.commands import Timer
+from tq.statemachine.settings import Settings
+from tq.statemachine.views import queries
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+GROUP, OUTER = b"g" * 16, b"o" * 16
+TIDY = (Timer.RETENTION, Timer.KEPT, Timer.RESULT_TTL, Timer.GROUP_KEPT, Timer.TOMBSTONE)
+
+
+@pytest.fixture
+def d() -> Driver:
+    d = Driver()
+    d.open(types=("echo", Feature.INPUTS))
+    return d
+
+
+def wait(d: Driver, days: float) -> None:
+    """Time passes, and the leader looks each hour."""
+    end_ms = d.now_ms + int(days * DAY_MS)
+    while d.now_ms < end_ms:
+        d.now_ms = min(end_ms, d.now_ms + HOUR_MS)
+        for kind in TIDY:
+            while d.advance(kind):
+                pass
+        while queries.has_news(d.txn):
+            d.do(c.DependentsStep())
+
+
+def chain(d: Driver, *ns: int, takes: bool = False, **options: Any) -> None:
+    """Each depends on the one before it."""
+    specs = [Spec(id_of(ns[0]), "echo", b"", **options)]
+    for before, n in pairwise(ns):
+        inputs = ((id_of(before), ""),) if takes else ()
+        specs.append(Spec(id_of(n), "echo", b"", depends_on=((id_of(before), ON_SUCCESS),), inputs=inputs))
+    d.do(c.Submit([encode(spec) for spec in specs]))
+
+
+def left(d: Driver) -> dict[int, str]:
+    tasks, _cursor = queries.list_tasks(d.txn, {}, 1_000, None)
+    return {int.from_bytes(task["id"]): task["state"] for task in tasks}
+
+
+def run(d: Driver, *failing: int) -> None:
+    while grants := d.claim(100):
+        for id, fence in grants:
+            if int.from_bytes(id) in failing:
+                d.fail(id, fence, permanent=True)
+            else:
+                d.complete(id, fence)
+
+
+@pytest.mark.parametrize("takes", [False, True])
+def test_a_retry_after_the_weekend_takes_along_what_follows(d: Driver, takes: bool) -> None:
+    chain(d, 1, 2, 3, 4, takes=takes)
+    run(d, 2)
+    wait(d, 20)
+    assert left(d) == {1: "completed", 2: "dead", 3: "skipped", 4: "skipped"}
+    d.do(c.Retry(d.operation(), [id_of(2)]))
+    run(d)
+    assert set(left(d).values()) == {"completed"}
+    wait(d, 4)
+    assert left(d) == {}, "and it leaves as a whole"
+
+
+def test_what_nobody_retries_leaves_in_the_end(d: Driver) -> None:
+    chain(d, 1, 2, 3, 4, takes=True)
+    run(d, 2)
+    wait(d, 34)
+    assert left(d) == {}
+
+
+def test_steps_stay_while_a_later_one_has_not_ended(d: Driver) -> None:
+    chain(d, 1, 2, 3)
+    d.complete(*d.claim()[0])
+    d.complete(*d.claim()[0])
+    wait(d, 5)
+    assert left(d) == {1: "completed", 2: "completed", 3: "pending"}
+    assert d.show(1)["result"] == b"r"
+
+
+def test_a_chain_without_an_end_is_not_kept_for_ever(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tq.statemachine.workflows.retention_refs.LOOKS_MAX", 10)
+    d.submit(1)
+    for n in range(1, 200):
+        run(d)
+        d.submit(n + 1, depends_on=((id_of(n), ON_SUCCESS),))
+        wait(d, 0.25)
+    assert len(left(d)) < 40
+
+
+def test_a_group_that_takes_days_has_all_results(d: Driver) -> None:
+    ids = [id_of(n) for n in range(1, 6)]
+    short = Spec(ids[0], "echo", b"", result_ttl_ms=5_000)
+    specs = [encode(short), *[encode(Spec(id, "echo", b"")) for id in ids[1:]]]
+    d.do(c.SubmitGroups(specs, [[OUTER, "o", None, [GROUP], []], [GROUP, "g", None, ids, []]]))
+    *done, (last, fence) = d.claim(5)
+    for id, mine in done:
+        d.complete(id, mine)
+    wait(d, 5)
+    d.complete(last, fence)
+    found, _cursor = queries.group_members(d.txn, GROUP, 2, 10, None)
+    assert [task["result"] for task in found] == [b"r"] * 5
+    wait(d, 3)
+    assert left(d) == {}
+    assert queries.counts(d.txn)["completed"] == 0
+
+
+def test_a_failed_group_is_whole_when_it_is_retried(d: Driver) -> None:
+    ids = [id_of(n) for n in range(1, 5)]
+    total = Spec(id_of(9), "echo", b"", depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*"),))
+    d.do(c.SubmitGroups([*[encode(Spec(id, "echo", b"")) for id in ids], encode(total)], [[GROUP, "g", None, ids, []]]))
+    run(d, 2)
+    wait(d, 25)
+    assert left(d) == {1: "completed", 2: "dead", 3: "completed", 4: "completed", 9: "skipped"}
+    d.do(c.Retry(d.operation(), [GROUP]))
+    run(d)
+    assert set(left(d).values()) == {"completed"}
+
+
+def test_a_queue_with_a_longer_retention_keeps_the_group(d: Driver) -> None:
+    d.do(c.QueueSet(d.operation(), "default", "ana", [["finished_keep_ms", 5 * DAY_MS]]))
+    ids = [id_of(1), id_of(2)]
+    specs = [Spec(ids[0], "echo", b""), Spec(ids[1], "echo", b"", queue="short")]
+    d.do(c.QueueSet(d.operation(), "short", "ana", [["finished_keep_ms", 1_000]]))
+    d.open(b"s" * 16, queues=("default", "short"))
+    d.do(c.SubmitGroups([encode(spec) for spec in specs], [[GROUP, "g", None, ids, []]]))
+    done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(2, session=b"s" * 16)]
+    d.do(c.Report(b"s" * 16, done, 0))
+    wait(d, 4)
+    assert len(left(d)) == 2
+    wait(d, 2)
+    assert left(d) == {}
+
+
+def test_two_that_ask_for_each_other_do_not_keep_each_other(d: Driver) -> None:
+    """3 was skipped because of 2, and depends on the failure of 1; 4 the other way round."""
+    d.submit(1, 2)
+    both = (id_of(1), id_of(2))
+    d.submit(3, depends_on=((both[0], ON_FAILURE), (both[1], ON_SUCCESS)))
+    d.submit(4, depends_on=((both[0], ON_SUCCESS), (both[1], ON_FAILURE)))
+    run(d, 1, 2)
+    wait(d, 34)
+    assert left(d) == {}
+
+
+def test_more_than_are_to_be_kept_leave_as_wholes() -> None:
+    """What runs stays whole; what has ended leaves, the oldest first, and takes nobody else's place."""
+    d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
+    d.open(types=("echo", Feature.INPUTS))
+    ids = [id_of(n) for n in range(100, 130)]
+    specs = [encode(Spec(id, "echo", b"")) for id in ids]
+    d.do(c.SubmitGroups(specs, [[GROUP, "g", None, ids, []]]))
+    *done, (last, fence) = d.claim(30)
+    for id, mine in done:
+        d.complete(id, mine)
+    d.now_ms += 1_000
+    chain(d, 1, 2, 3)
+    run(d)
+    wait(d, 0.1)
+    assert len(left(d)) == 33
+    d.complete(last, fence)
+    for n in range(1_000, 1_020):
+        d.submit(n)
+        run(d)
+    wait(d, 2)
+    assert len(left(d)) <= 10
+
+
+def test_what_died_may_be_purged_by_hand_though_a_step_waits_for_its_retry(d: Driver) -> None:
+    chain(d, 1, 2, 3, takes=True)
+    run(d, 2)
+    purged = d.do(c.Purge(d.operation(), [id_of(2), id_of(1)]))
+    assert purged[0][1] is None
+    assert purged[1][1] is None, "who needed it cannot run any more"
+    assert d.do(c.Retry(d.operation(), [id_of(3)]))[0][1][0] == "INVALID_STATE"
+    wait(d, 3)
+    assert left(d) == {}
+
+
+def test_what_is_there_when_the_rules_change_is_kept_as_far_as_it_is_known() -> None:
+    d = Driver(format_=None)
+    d.open(types=("echo", Feature.INPUTS))
+    chain(d, 1, 2, 3, takes=True)
+    ids = [id_of(n) for n in range(10, 14)]
+    d.do(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[GROUP, "g", None, ids, []]]))
+    *rest, (last, fence) = d.claim(5)
+    for id, mine in rest:
+        d.fail(id, mine, permanent=True) if id == id_of(1) else d.complete(id, mine)
+    d.format = c.FORMAT
+    wait(d, 10)
+    assert left(d) == {
+        1: "dead",
+        2: "skipped",
+        3: "skipped",
+        **dict.fromkeys(range(10, 13), "completed"),
+        13: "running",
+    }
+    d.complete(last, fence)
+    d.do(c.Retry(d.operation(), [id_of(1)]))
+    run(d)
+    wait(d, 5)
+    assert left(d) == {}
+
+
+def test_groups_that_are_more_than_is_kept_leave_when_others_end() -> None:
+    d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
+    d.open()
+    for n in range(1, 9):
+        ids = [id_of(100 * n + m) for m in range(8)]
+        d.do(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[id_of(n), "g", None, ids, []]]))
+        run(d)
+        assert len(queries.group_members(d.txn, id_of(n), 0, 100, None)[0]) == 8, "what has ended last is there"
+        wait(d, 0.1)
+        assert len(left(d)) <= 24
+
+
+def test_a_long_workflow_is_looked_at_once(d: Driver) -> None:
+    """Not for each of its steps."""
+    size = 500
+    chain(d, *range(1, size + 1))
+    run(d)
+    for days, is_left in ((0.5, True), (1, False)):
+        d.now_ms += int(days * DAY_MS)
+        txn = d.machine._txn = Counting(d.txn)
+        d.machine._counts.flush(d.txn)
+        while d.advance(Timer.RETENTION):
+            pass
+        d.machine._txn = d.txn
+        assert bool(left(d)) is is_left
+        assert txn.looks < 100 * size

@@ -1,0 +1,257 @@
+"""Threads that the simulated world did not make: of a test, of a handler, of what a coroutine has sent away."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import trio
+
+from tq import App, InvalidState, Retry, TaskFailed
+from tq.testing import Inline, MemoryBroker, cluster, inline, memory_broker, thread_scheduler
+
+pytestmark = pytest.mark.timeout(60)  # what goes wrong here waits for ever
+
+app = App()
+Send = Callable[..., Awaitable[Any]]
+
+
+@app.task
+def double(number: int) -> int:
+    return 2 * number
+
+
+@app.task
+async def slowly(number: int) -> int:
+    await trio.sleep(1)
+    return 2 * number
+
+
+@app.task(runtime="asyncio")
+async def idly(number: int) -> int:
+    await asyncio.sleep(1)
+    return 2 * number
+
+
+CHILDREN = {"double": double, "slowly": slowly, "idly": idly}
+
+
+async def sends(send: Send, child: str) -> list[int]:
+    """Submits, waits and listens in other threads."""
+    task = CHILDREN[child]
+    first = await send(task.submit, 1)
+    second = await send(task.options(delay=20).submit, 2)
+
+    def listen() -> list[str]:
+        with app.client.events(second.id, timeout=5) as events:
+            return [event.kind for event in events]
+
+    found = [await send(first.result), await send(second.result)]
+    assert await send(listen) == []
+    return found
+
+
+@app.task(runtime="trio", retry=Retry(max_attempts=1))
+async def on_trio(child: str) -> list[int]:
+    return await sends(trio.to_thread.run_sync, child)
+
+
+@app.task(runtime="asyncio", retry=Retry(max_attempts=1))
+async def on_asyncio(child: str) -> list[int]:
+    return await sends(asyncio.to_thread, child)
+
+
+@app.task(retry=Retry(max_attempts=1))
+def plainly(child: str) -> list[int]:
+    """With several threads at once, one of which has a loop."""
+
+    async def ask() -> int:
+        return await (await CHILDREN[child].asubmit(2)).aresult()
+
+    with ThreadPoolExecutor() as pool:
+        ones = [pool.submit(lambda: CHILDREN[child].submit(1).result()) for _ in range(3)]
+        two = pool.submit(asyncio.run, ask())
+        assert {one.result() for one in ones} == {2}
+        return [2, two.result()]
+
+
+def a_broker() -> MemoryBroker:
+    return memory_broker()
+
+
+def an_inline() -> Any:
+    return inline(app)
+
+
+@pytest.mark.parametrize("make", [an_inline, a_broker, cluster])
+@pytest.mark.parametrize("child", CHILDREN)
+@pytest.mark.parametrize("parent", [on_trio, on_asyncio, plainly], ids=lambda task: task.name.rpartition(".")[2])
+def test_a_handler_waits_for_its_threads(make: Any, parent: Any, child: str) -> None:
+    with make() as simulation:
+        if not isinstance(simulation, Inline):
+            simulation.run(app)
+        assert parent.submit(child).result() == [2, 4]
+
+
+def test_a_coroutine_that_blocks_its_loop_gets_what_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(thread_scheduler, "IDLE_S", 0.05)
+
+    @app.task(retry=Retry(max_attempts=1))
+    async def blocks(child: str) -> int:
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(CHILDREN[child].submit(1).result).result()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert blocks.submit("double").result() == 2
+        assert blocks.submit("idly").result() == 2
+        with pytest.raises(TaskFailed, match="holds up its event loop"):
+            blocks.submit("slowly").result()
+
+
+def test_handlers_wait_for_each_other_in_any_order() -> None:
+    """The one that came last ends last."""
+
+    @app.task(runtime="asyncio")
+    async def waits_for(id: str) -> str:
+        return str((await asyncio.to_thread(app.client.wait, id)).state)
+
+    with memory_broker() as broker:
+        broker.run(app, concurrency=10)
+        last = double.options(delay=60).submit(1)
+        first = waits_for.submit(str(last.id))
+        broker.advance(1)
+        second = waits_for.submit(str(first.id))
+        assert second.result() == first.result() == "completed"
+
+
+def test_what_comes_from_a_thread_that_no_loop_knows_is_seen() -> None:
+    gate = threading.Event()
+
+    @app.task(runtime="asyncio")
+    async def wrapped() -> bool:
+        with ThreadPoolExecutor() as pool:
+            return await asyncio.wrap_future(pool.submit(gate.wait, 30))
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = wrapped.submit()
+        threading.Timer(0.05, gate.set).start()
+        assert handle.result() is True
+
+
+def test_time_passes_when_the_test_says_so() -> None:
+    """And not because a handler's thread waits. It is told when the simulation is over."""
+    caught: list[InvalidState] = []
+
+    def wait(handle: Any) -> None:
+        try:
+            handle.result()
+        except InvalidState as error:
+            caught.append(error)
+
+    @app.task(runtime="trio")
+    async def patient() -> None:
+        await trio.to_thread.run_sync(wait, double.options(delay=3600).submit(1))
+
+    with memory_broker() as broker:
+        broker.run(app)
+        patient.submit()
+        began = broker.now
+        broker.advance(60)
+        assert (broker.now - began).total_seconds() == 60
+    assert "still waited" in str(caught[0])
+
+
+def test_threads_of_a_test_have_their_tasks_run_when_they_are_submitted() -> None:
+    ran: list[int] = []
+
+    @app.task
+    def note(number: int) -> None:
+        ran.append(number)
+
+    def submit(number: int) -> bool:
+        note.submit(number)
+        return number in ran
+
+    with inline(app), ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(submit, range(100)))
+
+
+@app.task(queue="nowhere")
+def nobodys() -> int:
+    return 7
+
+
+@app.task(runtime="trio", retry=Retry(max_attempts=1))
+async def awaits() -> int:
+    return await nobodys.submit().aresult()
+
+
+@app.task(runtime="trio", retry=Retry(max_attempts=1))
+async def awaits_a_thread() -> int:
+    return await trio.to_thread.run_sync(nobodys.submit().result)
+
+
+@pytest.mark.parametrize("parent", [awaits, awaits_a_thread], ids=["awaits", "thread"])
+def test_a_coroutine_that_waits_in_vain_is_told(parent: Any) -> None:
+    with memory_broker() as broker:
+        broker.use(app)
+        broker.worker(app, queues=["default"])
+        with pytest.raises(TaskFailed, match="Is there a worker for this type and queue"):
+            parent.submit().result()
+
+
+@pytest.mark.parametrize("parent", [awaits, awaits_a_thread], ids=["awaits", "thread"])
+def test_it_is_not_in_vain_while_the_test_goes_on(parent: Any) -> None:
+    with memory_broker() as broker:
+        broker.use(app)
+        broker.worker(app, queues=["default"])
+        handle = parent.submit()
+        broker.advance(1_000)
+        broker.worker(app, queues=["nowhere"])
+        assert handle.result() == 7
+
+
+@app.task(runtime="trio", retry=Retry(max_attempts=1))
+async def listens() -> int:
+    async with app.async_client.events() as events:
+        return len([event async for event in events])
+
+
+@app.task(runtime="trio", retry=Retry(max_attempts=1))
+async def listens_in_a_thread() -> int:
+    def listen() -> int:
+        with app.client.events() as events:
+            return len(list(events))
+
+    return await trio.to_thread.run_sync(listen)
+
+
+@pytest.mark.parametrize("parent", [listens, listens_in_a_thread], ids=["listens", "thread"])
+def test_a_handler_that_listens_hears_the_end(parent: Any) -> None:
+    with memory_broker() as broker:
+        broker.run(app)
+        assert parent.submit().result() == 0
+
+
+def test_a_thread_that_has_come_and_gone_is_heard() -> None:
+    @app.task(runtime="trio")
+    async def starts() -> int:
+        handle, found, is_over = slowly.submit(1), [], trio.Event()
+        token = trio.lowlevel.current_trio_token()
+
+        def wait() -> None:
+            found.append(handle.result())
+            token.run_sync_soon(is_over.set)
+
+        threading.Thread(target=wait).start()
+        await is_over.wait()
+        return int(found[0])
+
+    with inline(app):
+        assert starts.submit().result() == 2

@@ -1,0 +1,102 @@
+"""A new file in the place of an old one: who could read that can read this."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tq.util.atomic_write import replace, replacing
+
+
+def rights(file: Path) -> tuple[int, int, int]:
+    found = file.stat()
+    return found.st_uid, found.st_gid, found.st_mode & 0o777
+
+
+def test_a_new_file_has_the_mode_that_was_asked_for(tmp_path: Path) -> None:
+    replace(tmp_path / "key", b"1")
+    replace(tmp_path / "cert", b"2", 0o644)
+    assert [rights(tmp_path / name)[2] for name in ("key", "cert")] == [0o600, 0o644]
+    assert sorted(os.listdir(tmp_path)) == ["cert", "key"]
+
+
+def test_owner_group_mode_and_links_stay(tmp_path: Path) -> None:
+    file, link = tmp_path / "worker.key", tmp_path / "link.key"
+    file.write_bytes(b"old")
+    if os.geteuid() == 0:
+        os.chown(file, 7379, 7380)
+    file.chmod(0o440)  # as Kubernetes writes it
+    link.symlink_to(file.name)
+    before = rights(file)
+    replace(link, b"new")
+    assert (rights(file), file.read_bytes(), link.is_symlink()) == (before, b"new", True)
+
+
+def test_who_was_let_in_by_name_stays_so(tmp_path: Path) -> None:
+    file = tmp_path / "key"
+    file.write_bytes(b"old")
+    try:
+        os.setxattr(file, "user.note", b"of the admin")
+    except OSError as error:
+        pytest.skip(f"this file system has no attributes: {error}")
+    replace(file, b"new")
+    assert os.getxattr(file, "user.note") == b"of the admin"
+
+
+@pytest.mark.parametrize("forbidden", ["fchown", "replace", "open"])
+def test_where_no_other_file_can_take_its_place_it_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forbidden: str
+) -> None:
+    """It belongs to somebody else; it is mounted by itself; its folder takes no files."""
+    file = tmp_path / "key"
+    file.write_bytes(b"old, and longer")
+    inode = file.stat().st_ino
+    real = getattr(os, forbidden)
+
+    def refuse(*arguments: Any, **named: Any) -> Any:
+        if forbidden == "open" and not str(arguments[0]).endswith(".new"):
+            return real(*arguments, **named)
+        raise OSError(errno.EBUSY if forbidden == "replace" else errno.EPERM, "no")
+
+    monkeypatch.setattr(os, forbidden, refuse)
+    replace(file, b"new")
+    assert (file.read_bytes(), file.stat().st_ino, os.listdir(tmp_path)) == (b"new", inode, ["key"])
+
+
+def test_a_write_that_fails_leaves_the_old_one(tmp_path: Path) -> None:
+    file = tmp_path / "tq.backup"
+    file.write_bytes(b"old")
+    with pytest.raises(TypeError), replacing(file) as out:
+        out.writelines([b"half", None])  # type: ignore[list-item]
+    assert (file.read_bytes(), os.listdir(tmp_path)) == (b"old", ["tq.backup"])
+
+
+def test_two_who_write_at_once_do_not_mix(tmp_path: Path) -> None:
+    file, draft = tmp_path / "tq.backup", tmp_path / "tq.backup.new"
+    draft.write_bytes(b"of one that was killed, and longer")
+    with replacing(file) as out:
+        out.write(b"first")
+        with pytest.raises(BlockingIOError):
+            replace(file, b"second")
+    assert file.read_bytes() == b"first"
+    with open(draft, "wb") as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        with pytest.raises(BlockingIOError):
+            replace(file, b"third")
+    assert file.read_bytes() == b"first"
+
+
+def test_what_is_no_file_is_written_to(tmp_path: Path) -> None:
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        replace(pipe, b"key")
+        assert os.read(reader, 10) == b"key"
+    finally:
+        os.close(reader)

@@ -1,0 +1,27 @@
+"""What is near to a name that nobody has."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.client.models import WorkerInfo
+from tq.util.suggest import near_work
+
+
+def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
+    return WorkerInfo("w", "w", types, queues, 0, None, None, False, {}, {})
+
+
+@pytest.mark.parametrize(
+    ("type", "said"),
+    [
+        ("count", "workers run tasks.count: did you mean that?"),  # the module is left out
+        ("tasks.cuont", "workers run tasks.count: did you mean that?"),
+        ("TASKS.Count", "workers run tasks.count: did you mean that?"),
+        ("tasks.count", "workers that run tasks.count take it from queue default, mail"),
+        ("quite.another", ""),
+    ],
+)
+def test_of_a_task_that_no_worker_takes_it_is_said_what_they_take(type: str, said: str) -> None:
+    workers = [worker(("tasks.count", "tasks.fetch"), ("mail",)), worker(("tasks.count",), ("default",))]
+    assert near_work(workers, type) == said

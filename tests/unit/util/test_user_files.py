@@ -1,0 +1,40 @@
+"""Files as editors, Windows and Kubernetes leave them."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.support.certificates import Signer
+from tq.util import user_files
+
+AS_SAVED: dict[str, Callable[[str], bytes]] = {
+    "as it is": str.encode,
+    "Notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
+    "Notepad, Unicode": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "PowerShell's >": lambda text: b"\xff\xfe" + text.replace("\n", "\r\n").encode("utf-16-le"),
+    "with white space": lambda text: f"\n{text}".replace("\n", "  \n").encode(),
+    "with words between": lambda text: f"# Zertifikat für n1\n{text}".encode("latin-1"),
+}
+each_way = pytest.mark.parametrize("save", AS_SAVED.values(), ids=AS_SAVED)
+
+
+@each_way
+def test_certificates_and_keys_however_they_were_saved(tmp_path: Path, save: Callable[[str], bytes]) -> None:
+    signer = Signer(tmp_path)
+    files = []
+    for file in (signer.ca_file, *signer.pair("localhost")):
+        files.append(tmp_path / f"saved-{Path(file).name}")
+        files[-1].write_bytes(save(Path(file).read_text()))
+    context = ssl.create_default_context(cadata=user_files.certificates(user_files.read(files[0])))
+    assert len(context.get_ca_certs()) == 1
+    with user_files.as_pem(str(files[1])) as cert, user_files.as_pem(str(files[2])) as key:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key)
+
+
+def test_a_certificate_as_windows_exports_it(tmp_path: Path) -> None:
+    der = ssl.PEM_cert_to_DER_cert(Path(Signer(tmp_path).ca_file).read_text())
+    assert len(ssl.create_default_context(cadata=user_files.certificates(der)).get_ca_certs()) == 1

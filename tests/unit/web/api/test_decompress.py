@@ -1,0 +1,71 @@
+"""Bodies that were compressed on the way."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import time
+import zlib
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from starlette.requests import Request
+
+from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.util.receive_budget import Uploads
+from tq.web.api.decompress import BODY_BYTES_MAX, PIECE_BYTES_MAX, read_body
+
+DATA = bytes(range(256)) * 40
+
+
+def read(coding: str, parts: Sequence[bytes]) -> bytes:
+    messages = [{"type": "http.request", "body": part, "more_body": True} for part in parts]
+    messages.append({"type": "http.request", "body": b"", "more_body": False})
+
+    async def receive() -> dict[str, Any]:
+        return messages.pop(0)
+
+    headers = [(b"content-encoding", coding.encode())] if coding else []
+    app = SimpleNamespace(state=SimpleNamespace(uploads=Uploads(asyncio.Event, time.monotonic)))
+    return asyncio.run(read_body(Request({"type": "http", "headers": headers, "app": app}, receive)))
+
+
+@pytest.mark.parametrize(
+    ("coding", "sent"),
+    [
+        ("", DATA),
+        ("identity", DATA),
+        ("gzip", gzip.compress(DATA)),
+        ("GZIP", gzip.compress(DATA[:100]) + gzip.compress(DATA[100:])),
+        ("x-gzip", gzip.compress(DATA)),
+        ("deflate", zlib.compress(DATA)),
+    ],
+)
+@pytest.mark.parametrize("size", [1, 100, 100_000])
+def test_it_is_what_it_was(coding: str, sent: bytes, size: int) -> None:
+    assert read(coding, [sent[at : at + size] for at in range(0, len(sent), size)]) == DATA
+
+
+@pytest.mark.parametrize("size", [0, PIECE_BYTES_MAX, 3 * PIECE_BYTES_MAX, 3 * PIECE_BYTES_MAX + 1])
+def test_much_comes_out_of_little(size: int) -> None:
+    assert read("gzip", [gzip.compress(bytes(size))]) == bytes(size)
+
+
+def test_more_than_a_request_may_have_is_never_unpacked() -> None:
+    with pytest.raises(PayloadTooLarge):
+        read("gzip", [gzip.compress(bytes(BODY_BYTES_MAX + 1))])
+
+
+@pytest.mark.parametrize(
+    ("coding", "sent", "says"),
+    [
+        ("gzip", DATA, "the body is not gzip"),
+        ("gzip", gzip.compress(DATA)[:-1], "its end is missing"),
+        ("br", DATA, "send gzip, deflate, or none"),
+    ],
+)
+def test_what_is_not_what_it_says(coding: str, sent: bytes, says: str) -> None:
+    with pytest.raises(InvalidRequest, match=says):
+        read(coding, [sent])

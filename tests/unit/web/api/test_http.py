@@ -1,0 +1,34 @@
+"""Headers: what callers write in them, and what can be written in them for callers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.web.api.http import called, unquoted
+
+
+@pytest.mark.parametrize(
+    ("given", "sent", "name"),
+    [
+        ("image/png", "image/png", None),
+        ('text/csv; charset="utf-8"; header=present', 'text/csv; charset="utf-8"; header=present', None),
+        ('text/csv; name="Łódź.csv"', "text/csv", "%C5%81%C3%B3d%C5%BA.csv"),
+        ('text/csv; name="a;b.csv"; charset=latin-1', 'text/csv; name="a;b.csv"; charset=latin-1', "a%3Bb.csv"),
+        ("text/plain\n", "text/plain", None),
+        ("text/plain\r\nSet-Cookie: a=b", "text/plain", None),
+        ('text/plain; name="a\r\nb"', "text/plain", "a%0D%0Ab"),
+        ("Łódź", "application/octet-stream", None),
+        ("", "application/octet-stream", None),
+    ],
+)
+def test_any_content_type_can_be_sent(given: str, sent: str, name: str | None) -> None:
+    headers = called(given)
+    assert headers["Content-Type"] == sent
+    assert headers.get("Content-Disposition") == (None if name is None else f"attachment; filename*=UTF-8''{name}")
+
+
+@pytest.mark.parametrize(
+    ("header", "key"), [('"order-17"', "order-17"), ("order-17", "order-17"), (r'"a\"b"', 'a"b'), ('"', '"')]
+)
+def test_a_key_may_stand_in_quotes(header: str, key: str) -> None:
+    assert unquoted(header) == key

@@ -1,0 +1,64 @@
+"""``tq.proto`` says the same as the operations that it speaks of.
+
+Where a test names a field that is missing, run ``python -m tests.tools.docs.protoset``.
+"""
+
+from __future__ import annotations
+
+import pytest
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message_factory import GetMessageClass
+
+from tests.tools.docs.protoset import METHODS, SOURCE, compiled, completed, said, taken, type_of
+from tq.errors import InvalidRequest
+from tq.limits import BATCH_TASKS_MAX
+from tq.web.api import protobuf
+from tq.web.api.grpc_server import operation_of, read
+from tq.web.api.routes import OPERATIONS
+from tq.web.api.schemas import Base64, Flag, Line, Many, Maybe, Number, Whole
+
+BY_HTTP_ALONE = {
+    "create_key", "drain_worker", "follow_task", "get_cluster", "get_history", "get_stats", "list_audit", "list_failures", "list_keys",
+    "list_problems", "list_workers", "revoke_key", "rotate_key", "transfer_leadership",
+}  # fmt: skip
+"""What people do, not programs."""
+
+
+def test_what_is_read_is_what_is_written() -> None:
+    assert protobuf.PROTOSET.read_bytes() == compiled(), "run python -m tests.tools.docs.protoset"
+
+
+def test_each_operation_has_its_call() -> None:
+    served = {operation_of(method.name).name for method in METHODS}
+    assert served | BY_HTTP_ALONE == {operation.name for operation in OPERATIONS}
+    assert not served & BY_HTTP_ALONE
+
+
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_messages_have_the_fields_of_their_operation(method: MethodDescriptor) -> None:
+    for message, meant in said(method):
+        assert set(message.fields_by_name) == set(meant), f"{message.name}: run python -m tests.tools.docs.protoset"
+    for message, kinds in taken(method):
+        in_bytes = {name for name, kind in kinds.items() if Base64 in (type(kind), type(getattr(kind, "of", None)))}
+        assert {field.name for field in message.fields if field.type == field.TYPE_BYTES} == in_bytes
+
+
+def test_what_is_missing_is_added_with_the_next_number() -> None:
+    source = SOURCE.read_text(encoding="utf-8")
+    assert completed(source) == source
+    types = [type_of(kind) for kind in (Line(), Maybe(Whole()), Number(), Flag(), Many(Line()))]
+    assert types == ["optional string", "optional uint32", "optional double", "optional bool", "repeated string"]
+    types = [type_of(hint) for hint in (str, str | None, float | None, tuple[int, ...])]
+    assert types == ["string", "optional string", "optional double", "repeated uint32"]
+
+
+def test_the_items_of_a_list_that_is_too_long_are_not_converted() -> None:
+    method = next(
+        method
+        for method in METHODS
+        if operation_of(method.name).name == "submit_tasks" and "tasks" in method.input_type.fields_by_name
+    )
+    request = GetMessageClass(method.input_type)(tasks=[{"type": "t"}] * (BATCH_TASKS_MAX + 1))
+    assert not any(protobuf.document(request)["tasks"])
+    with pytest.raises(InvalidRequest, match="1,001"):
+        read(operation_of(method.name), request)

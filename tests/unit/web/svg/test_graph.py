@@ -1,0 +1,52 @@
+"""Where the members of a group are drawn."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from random import Random
+
+import pytest
+
+from tq.client.models import TaskInfo
+from tq.web.svg import graph
+
+
+def task(id: str, *parents: str) -> TaskInfo:
+    return TaskInfo(id, "t", "q", "pending", 4, depends_on=tuple((parent, "success") for parent in parents))
+
+
+def test_what_waits_stands_to_the_right() -> None:
+    found = graph.of_members([task("c", "b", "a"), task("a"), task("b", "a"), task("x", "elsewhere")])
+    x = {node.task.id: node.box.x for node in found.nodes}
+    assert x["a"] < x["b"] < x["c"]
+    assert len(found.edges) == 3
+
+
+def test_lone_tasks_are_a_grid_in_their_order() -> None:
+    found = graph.of_members([task(str(at)) for at in range(20)])
+    assert [node.task.id for node in sorted(found.nodes, key=lambda node: (node.box.y, node.box.x))] == [
+        str(at) for at in range(20)
+    ]
+    assert found.width > found.height
+
+
+def test_a_wide_step_is_framed_and_has_one_line_in_and_out() -> None:
+    middle = [str(at) for at in range(100)]
+    found = graph.of_members([task("first"), *[task(id, "first") for id in middle], task("last", *middle)])
+    (frame,) = found.frames
+    inner = [node.box for node in found.nodes if node.task.id in middle]
+    assert all(frame.x < box.x and box.x + box.width < frame.x + frame.width for box in inner)
+    assert all(frame.y < box.y and box.y + box.height < frame.y + frame.height for box in inner)
+    assert len(found.edges) == 2
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_none_hides_another(seed: int) -> None:
+    random = Random(seed)
+    tasks = [task(str(at), *{str(random.randrange(at)) for _ in range(random.randrange(3)) if at}) for at in range(120)]
+    boxes = [node.box for node in graph.of_members(tasks).nodes]
+    assert len(boxes) == len(tasks)
+    assert all(
+        abs(one.x - other.x) >= graph.WIDTH or abs(one.y - other.y) >= graph.HEIGHT
+        for one, other in combinations(boxes, 2)
+    )

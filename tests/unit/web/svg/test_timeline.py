@@ -1,0 +1,52 @@
+"""Members of a group over time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.client.models import TaskInfo
+from tq.web.svg import timeline
+from tq.web.svg.timeline import Row, Span
+
+
+def task(id: str, state: str, *parents: str, **times: Any) -> TaskInfo:
+    more = {"created_at": 100.0, **times}
+    return TaskInfo(id, id, "q", state, 4, depends_on=tuple((parent, "success") for parent in parents), **more)
+
+
+def told(*members: TaskInfo, now: float = 200.0) -> dict[str, list[str]]:
+    found = timeline.of_members(members, now)
+    assert found is not None
+    return {row.name: [str(span).replace("\xa0", " ") for span in row.spans] for row, _bars in found.rows}
+
+
+def test_it_says_when_each_waited_and_for_what_and_when_it_ran() -> None:
+    first = task("fetch", "completed", started_at=101.0, ended_at=110.0)
+    second = task("resize", "running", "fetch", started_at=112.0)
+    last = task("mail", "waiting", "fetch", "resize")
+    assert told(last, second, first) == {
+        "mail": ["waited 1 min for resize, fetch"],
+        "fetch": ["waited 1 s", "ran 9 s"],
+        "resize": ["waited 10 s for fetch", "waited 2 s", "ran 1 min"],
+    }
+
+
+def test_what_never_ran_has_waited() -> None:
+    assert told(task("a", "cancelled", ended_at=107.0)) == {"a": ["waited 7 s"]}
+    assert told(task("a", "pending", started_at=101.0), now=105.0) == {"a": ["waited 5 s"]}, "it is tried again"
+
+
+def test_a_clock_that_is_behind_turns_nothing_round() -> None:
+    assert told(task("a", "running", started_at=101.0), now=90.0) == {"a": ["ran 0 s"]}
+
+
+def test_no_bar_leaves_the_picture() -> None:
+    rows = [Row(str(n), "completed", [Span("ran", n, n + n / 7)], "/") for n in range(timeline.ROWS_MAX + 9)]
+    found = timeline.drawn(rows)
+    assert found is not None
+    assert (len(found.rows), found.many) == (timeline.ROWS_MAX, len(rows))
+    assert found.rows[-1][0] is rows[-1]
+    assert found.rows[0][0] is rows[9], "the shortest are left out"
+    bars = [bar for _row, bars in found.rows for bar in bars]
+    assert all(bar.x >= 0 and bar.width >= timeline.NARROWEST and bar.x + bar.width <= 1_000.001 for bar in bars)
+    assert timeline.drawn([]) is None

@@ -1,0 +1,167 @@
+"""Connections that ask for nothing, with a loop whose time passes when it is told to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+import uvicorn
+from uvicorn.server import ServerState
+
+from tq import limits
+from tq.web import connection_limits
+
+REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
+
+
+class Loop:
+    """Answers requests when ``run`` is called."""
+
+    def __init__(self) -> None:
+        self._now_s = 0.0
+        self._calls: list[tuple[asyncio.TimerHandle, Callable[..., object], tuple[object, ...]]] = []
+        self._asked: list[Coroutine[Any, Any, None]] = []
+        self._real = asyncio.new_event_loop()
+
+    def call_later(self, delay_s: float, call: Callable[..., object], *arguments: object) -> asyncio.TimerHandle:
+        handle = asyncio.TimerHandle(self._now_s + delay_s, call, arguments, self._real)
+        self._calls.append((handle, call, arguments))
+        return handle
+
+    def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+        self._asked.append(work)
+        return self._real.create_future()
+
+    def run(self) -> None:
+        while self._asked:
+            self._real.run_until_complete(self._asked.pop(0))
+
+    def pass_(self, seconds: float) -> None:
+        self._now_s += seconds
+        due = [one for one in self._calls if one[0].when() <= self._now_s]
+        self._calls = [one for one in self._calls if one not in due]
+        for handle, call, arguments in due:
+            if not handle.cancelled():
+                call(*arguments)
+
+    def close(self) -> None:
+        for work in self._asked:
+            work.close()
+        self._real.close()
+
+
+class Way(asyncio.Transport):
+    """Of one connection."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_cut = False
+
+    def write(self, data: object) -> None: ...
+    def is_closing(self) -> bool:
+        return self.is_cut
+
+    def close(self) -> None:
+        self.is_cut = True
+
+    abort = close
+
+
+class Server:
+    def __init__(self) -> None:
+        self.loop = Loop()
+        config = uvicorn.Config(
+            _answer, log_config=None, http=connection_limits.new_protocol(), timeout_keep_alive=connection_limits.KEPT_S
+        )
+        config.load()
+        self._new: Any = config.http_protocol_class
+        self._config, self._state = config, ServerState()
+
+    def connect(self) -> tuple[Any, Way]:
+        visitor = self._new(config=self._config, server_state=self._state, app_state={}, _loop=self.loop)
+        visitor.connection_made(way := Way())
+        return visitor, way
+
+
+async def _answer(_scope: Any, _receive: Any, send: Any) -> None:
+    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
+    await send({"type": "http.response.body", "body": b""})
+
+
+@pytest.fixture
+def server() -> Any:
+    server = Server()
+    yield server
+    server.loop.close()
+
+
+@pytest.mark.parametrize("said", [b"", REQUEST[:-2]])
+def test_who_asks_for_nothing_is_cut_off(server: Server, said: bytes) -> None:
+    visitor, way = server.connect()
+    if said:
+        visitor.data_received(said)
+    server.loop.pass_(connection_limits.REQUEST_S - 1)
+    assert not way.is_cut
+    server.loop.pass_(1)
+    assert way.is_cut
+
+
+def test_who_waits_for_an_answer_stays(server: Server) -> None:
+    visitor, way = server.connect()
+    visitor.data_received(REQUEST)
+    for _ in range(5):
+        server.loop.pass_(connection_limits.REQUEST_S)
+    assert not way.is_cut
+
+
+def test_the_rest_of_a_later_request_is_not_waited_for(server: Server) -> None:
+    visitor, way = server.connect()
+    visitor.data_received(REQUEST)
+    server.loop.run()
+    visitor.data_received(REQUEST[:-2])
+    server.loop.pass_(connection_limits.REQUEST_S)
+    assert not way.is_cut
+    server.loop.pass_(connection_limits.REQUEST_S)
+    assert way.is_cut
+
+
+def test_the_oldest_that_has_never_asked_gives_way(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "KNOCKS_MAX", 2)
+    (asks, first), (_, second), (gone, third) = (server.connect() for _ in range(3))
+    assert [way.is_cut for way in (first, second, third)] == [True, False, False]
+    gone.connection_lost(None)
+    asks, fourth = server.connect()
+    asks.data_received(REQUEST)
+    _, fifth = server.connect()
+    assert [way.is_cut for way in (second, fourth, fifth)] == [False, False, False]
+
+
+def test_who_was_answered_may_ask_again_for_longer_than_balancers_wait(server: Server) -> None:
+    visitor, way = server.connect()
+    visitor.data_received(REQUEST)
+    server.loop.run()
+    for _ in range(61):
+        server.loop.pass_(connection_limits.REQUEST_S)
+    assert not way.is_cut
+    visitor.data_received(REQUEST)
+    server.loop.run()
+    server.loop.pass_(connection_limits.KEPT_S)
+    assert way.is_cut
+
+
+def test_the_one_that_was_answered_first_gives_way(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "KNOCKS_MAX", 2)
+    contexts = []
+
+    def ask(visitor: Any) -> None:
+        visitor.data_received(REQUEST)
+        server.loop.run()
+
+    for again in (None, None, 0):
+        if again is not None:
+            ask(contexts[again][0])
+        contexts.append(server.connect())
+        ask(contexts[-1][0])
+    assert [way.is_cut for _visitor, way in contexts] == [False, True, False], "the first has asked again"

@@ -1,0 +1,70 @@
+"""Whose page has sent a request, by what browsers and the proxies between say."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.errors import PermissionDenied, WrongHost
+from tq.web.csrf import Guard
+
+GUARD = Guard(["tasks.example", "xn--mnchen-3ya.example"], ["https://dash.example"], 8080)
+AT_PORT = "http://tasks.example:8000"
+
+
+@pytest.mark.parametrize(
+    ("origin", "host", "others"),
+    [
+        (AT_PORT, "tasks.example:8000", {}),
+        (AT_PORT, "tasks.example", {}),  # nginx: Host $host
+        (AT_PORT, "tasks.example:80", {}),  # nginx: Host $host:$server_port, with ports changed before it
+        (AT_PORT, "127.0.0.1:8080", {}),  # nginx: proxy_pass alone
+        (AT_PORT, "tq_servers", {}),  # nginx: proxy_pass to an upstream
+        ("https://tasks.example", "tasks.example:443", {}),
+        ("http://Tasks.Example", "TASKS.example.", {}),
+        ("http://10.0.0.7:8000", "10.0.0.7", {}),
+        ("http://10.0.0.7:8000", "127.0.0.1:8080", {"x-forwarded-host": "10.0.0.7:8000"}),  # Apache httpd
+        ("http://10.0.0.7:8000", "127.0.0.1:8080", {"x-forwarded-host": "10.0.0.7:8000, inner.example"}),
+        ("null", "tasks.example", {"sec-fetch-site": "same-origin"}),
+    ],
+)
+def test_our_own_page_may(origin: str, host: str, others: dict[str, str]) -> None:
+    GUARD.check("POST", {"host": host, "origin": origin, **others}, is_page=True)
+
+
+@pytest.mark.parametrize(
+    ("origin", "host", "others"),
+    [
+        ("http://elsewhere.example", "tasks.example", {}),
+        ("http://elsewhere.example", "127.0.0.1:8080", {"x-forwarded-host": "elsewhere.example"}),
+        ("http://tasks.example.elsewhere.example", "tasks.example", {}),
+        ("http://elsewhere.example:8000", "127.0.0.1:8080", {}),
+        ("http://10.0.0.8", "127.0.0.1:8080", {}),
+        ("http://127.0.0.1:3000", "127.0.0.1:8080", {}),
+        ("http://tasks.example:3000", "tasks.example:8080", {}),  # no proxy between: a page of another port
+        ("http://tq_servers", "127.0.0.1:8080", {}),
+        ("null", "tasks.example", {}),
+        ("http://[broken", "tasks.example", {}),
+        (AT_PORT, "tasks.example:8000", {"sec-fetch-site": "same-site"}),
+        ("https://dash.example", "tasks.example", {}),
+    ],
+)
+def test_a_page_of_others_may_not(origin: str, host: str, others: dict[str, str]) -> None:
+    headers = {"host": host, "origin": origin, **others}
+    GUARD.check("GET", headers, is_page=True)
+    with pytest.raises(PermissionDenied, match=r"list its name in http\.hosts"):
+        GUARD.check("POST", headers, is_page=True)
+
+
+def test_listed_sites_may_use_the_api_alone() -> None:
+    theirs = {"host": "tasks.example", "origin": "https://dash.example", "sec-fetch-site": "cross-site"}
+    GUARD.check("POST", theirs)
+    assert not GUARD.is_own(theirs), "so a login is not theirs"
+
+
+def test_names_of_others_may_stand_for_our_address() -> None:
+    for host in ("elsewhere.example", "", "a b", "[broken"):
+        with pytest.raises(WrongHost):
+            GUARD.check("GET", {"host": host})
+    with pytest.raises(WrongHost):
+        Guard([]).check("GET", {"host": "tq_servers"})
+    GUARD.check("GET", {})

@@ -1,0 +1,44 @@
+"""The page of the cluster: what each node is, and the line to type."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from tests.unit.observability.test_node_diagnostics import DOWN, GIB, THREE, cluster, copy
+from tq.model.enums import NODE_KEYS
+from tq.observability.diagnostics import problems_of
+from tq.observability.node_diagnostics import newcomers
+from tq.system import RealClock
+from tq.web.ui.render import Renderer
+
+
+def shown(status: dict[str, Any]) -> str:
+    """As text."""
+    keys = dict.fromkeys(NODE_KEYS) | {"uptime_ms": 1_000, "address": "at:7379"}
+    status["nodes"] = [keys | node for node in status["nodes"]]
+    status["cluster"]["id"] = "c1"
+    page = Renderer(RealClock()).page(
+        "cluster.html", here="/cluster", address="/cluster", may=lambda _: True, nav=(), once="", lose="", seen=None, mood=None,
+        said="", said_bad=False, has_login=False, is_in=True, cluster=status, newcomers=newcomers(status),
+        problems=problems_of(status, (), ()),
+    )  # fmt: skip
+    return " ".join(re.sub(r"<[^>]*>", " ", page.partition("<main")[2]).split())
+
+
+def test_what_each_node_is_and_who_waits_to_be_added() -> None:
+    new = {"id": "n6", "address": "n6:7379", "peer": "n6:7380", "version": "1", "reachable": True, "reason": None}
+    far = {"copy": copy(GIB, 2 * GIB, left_s=60)}
+    text = shown(cluster(*THREE, "spare", "leaves", n1={"newcomers": [new]}, n3=DOWN, n4=far))
+    assert (
+        "n3: cannot be reached: Connection refused; start it. If it is permanently lost, let n4 replace it tq cluster remove n3"
+        in text
+    )
+    assert "n4 at:7379 a spare, without a vote: has 1.0 of 2.0 GiB, about 1 min left" in text
+    assert "n5 at:7379 leaves the cluster" in text
+    assert "n6 n6:7379 waiting to be added" in text
+
+
+def test_only_who_votes_may_lead() -> None:
+    assert shown(cluster(*THREE)).count("Let it lead") == 3
+    assert shown(cluster(*THREE, "spare")).count("Let it lead") == 3

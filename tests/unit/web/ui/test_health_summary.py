@@ -1,0 +1,106 @@
+"""What the overview says first, and the charts below it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+import pytest
+
+from tests.unit.observability.test_diagnostics import CHARGES, DEAD, MAIL, NODE, TYPO, WELL, WORKER
+from tq.client.models import History, Mark, QueuePause, QueueSettings
+from tq.observability.node_diagnostics import Problem
+from tq.web.overview import Overview
+from tq.web.svg import charts
+from tq.web.ui.health_summary import foremost, numbers, verdict
+
+HOUR = 360
+QUIET = (0,) * HOUR
+HISTORY = History(10.0, 0.0, QUIET, (100,) * HOUR, QUIET, QUIET, QUIET, (Mark(1_800.0, "leader", {"node": "n2"}),))
+RARELY = attrs.evolve(HISTORY, completed=(*QUIET[:-2], 1, 0))
+OVERVIEW = Overview(WELL, [], (WORKER,), HISTORY, [])
+
+
+@pytest.mark.parametrize(
+    ("change", "mood", "text", "more"),
+    [
+        ({}, "well", "All is well.", "10 tasks/s, and nothing waits."),
+        ({"history": None}, "well", "All is well.", "There are no tasks yet."),
+        ({"queues": [MAIL]}, "well", "All is well.", "10 tasks/s, the oldest has waited for 1\xa0s."),
+        ({"history": RARELY}, "well", "All is well.", "1 task/min, and nothing waits."),
+        (
+            {"queues": [attrs.evolve(MAIL, settings=QueueSettings(paused=QueuePause("ann", 5.0)))]},
+            "later",
+            "Everything is running.",
+            "10 tasks/s, and only paused queues wait. 1 thing can wait until morning.",
+        ),
+        (
+            {"failures": [DEAD]},
+            "later",
+            "Everything is running.",
+            "10 tasks/s, and nothing waits. 1 thing can wait until morning.",
+        ),
+        (
+            {"queues": [MAIL], "workers": ()},
+            "now",
+            "No worker takes tasks from mail.",
+            "7 tasks wait. Nothing is lost.",
+        ),
+        (
+            {
+                "queues": [TYPO],
+                "failures": [CHARGES],
+                "history": attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)}),
+            },
+            "now",
+            "700 tasks failed for good: CardRefused in shop/pay.py:charge.",
+            "18% of the attempts in pay fail. Nothing is lost. 1 more needs somebody.",
+        ),
+        (
+            {"status": {**WELL, "may_lose": 0, "nodes": [NODE, NODE, {"id": "n3", "reachable": False, "reason": "r"}]}},
+            "now",
+            "n3 is down, the others go on.",
+            "No other may fail now.",
+        ),
+        (
+            {"status": {**WELL, "cluster": {"leader": None}}},
+            "now",
+            "No node leads.",
+            "Nothing is accepted until one is elected. What was accepted is kept.",
+        ),
+    ],
+)
+def test_one_sentence(change: dict[str, Any], mood: str, text: str, more: str) -> None:
+    overview = attrs.evolve(OVERVIEW, **change)
+    said = verdict(overview, numbers(overview))
+    assert (said.mood, said.text, said.more) == (mood, text, more)
+
+
+def test_many_of_one_kind_do_not_hide_the_others() -> None:
+    alone = [Problem("no_worker", "now", "", f"q{n}") for n in range(500)]
+    others = [Problem("paused", "today", "", "mail"), Problem("dead", "today", "", "images")]
+    assert foremost([*alone, *others], 5) == [*alone[:3], *others]
+    assert foremost(alone[:4], 5) == alone[:4]
+
+
+def test_numbers() -> None:
+    waiting = (70,) * HOUR
+    history = attrs.evolve(HISTORY, waiting=waiting, failed=(100,) * HOUR)
+    found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
+    assert (found.waiting, found.oldest_queue, found.done_rate, found.failing) == (7, "mail", 10.0, 50.0)
+    assert found.trend == "empty in 33\xa0s"  # 63 fewer in 300 s, and 7 are left
+    found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
+    assert found.trend == "growing"
+    stuck = (*(70,) * (HOUR - 20), *(7,) * 20)
+    found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
+    assert found.trend == "as many as before", "it is not emptied any more"
+
+
+def test_a_chart_has_holes_where_nobody_knows() -> None:
+    assert charts.path([0, 1, None, None, 1], 1) == "M0 99.0L250 1.0M1000 1.0"
+    unknown = (None,) * 300 + (5,) * 60
+    chart = charts.of_history(attrs.evolve(HISTORY, submitted=unknown, completed=unknown))
+    assert len(chart.lines[0].values) == 59, "what was before anybody looked is left out"
+    assert charts.of_history(HISTORY).ticks[0].x == pytest.approx(50.1, abs=0.1)
+    nothing = (None,) * HOUR
+    assert not charts.of_history(attrs.evolve(HISTORY, submitted=nothing, completed=nothing, failed=nothing)).is_known

@@ -1,0 +1,80 @@
+"""Forms for answers: what people type becomes the JSON of the declared type."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from tq.client.models import TaskInfo
+from tq.errors import InvalidRequest
+from tq.model.enums import ANSWER_HEADER
+from tq.web.ui.promise_form import fields_of, read, schema_in
+
+TEXT = {"type": "string"}
+DELIVERY = {
+    "type": "object",
+    "properties": {
+        "signature": TEXT,
+        "parts": {"type": "integer"},
+        "at": {"anyOf": [{"type": "string", "format": "date"}, {"type": "null"}]},
+        "note": TEXT,
+        "boxes": {"type": "array", "items": TEXT},
+        "size": {"enum": ["s", "l"]},
+    },
+    "required": ["signature", "parts", "at", "size"],
+}
+
+
+@pytest.mark.parametrize(
+    ("schema", "typed", "answer"),
+    [
+        ({"type": "boolean"}, "true", True),
+        ({"type": "integer"}, "7", 7),
+        ({"type": "number"}, "7.5", 7.5),
+        (TEXT, "7", "7"),
+        (TEXT, "", ""),
+        ({"enum": ["s", 2]}, "2", 2),
+        ({"anyOf": [TEXT, {"type": "null"}]}, "", None),
+        ({}, '{"a": [1]}', {"a": [1]}),
+        ({"type": "object"}, "{}", {}),
+    ],
+)
+def test_one_field(schema: Any, typed: str, answer: Any) -> None:
+    fields = fields_of(schema)
+    assert read(fields, {"answer": [typed]}) == answer
+
+
+def test_an_object_has_a_field_for_each_member() -> None:
+    fields = fields_of(DELIVERY)
+    assert [field.kind for field in fields] == ["text", "integer", "date", "text", "json", "choice"]
+    form = {"answer.signature": ["ana\r\nb"], "answer.parts": ["2"], "answer.boxes": ['["a"]'], "answer.size": ['"l"']}
+    assert read(fields, form) == {"signature": "ana\nb", "parts": 2, "at": None, "boxes": ["a"], "size": "l"}
+
+
+@pytest.mark.parametrize(
+    ("schema", "typed", "why"),
+    [
+        ({"type": "boolean"}, "", "the answer is missing"),
+        ({"type": "integer"}, "7.5", "must be a whole number"),
+        ({"type": "integer"}, "true", "must be a whole number"),
+        ({"type": "boolean"}, "1", "must be true or false"),
+        ({"enum": ["s", "l"]}, '"m"', "must be one of those"),
+        ({"type": "number"}, "NaN", "must be a number"),
+        ({}, "{", "must be JSON"),
+    ],
+)
+def test_what_does_not_fit_is_said(schema: Any, typed: str, why: str) -> None:
+    with pytest.raises(InvalidRequest, match=why):
+        read(fields_of(schema), {"answer": [typed]})
+
+
+@pytest.mark.parametrize(
+    "header",
+    [None, "", "{", "7", "[]", '{"type": 7}', '{"type": "object", "properties": [1]}', '{"anyOf": [1, {"type": "null"}]}', '{"enum": {}}', "[" * 99_999, '{"type": ["a"]}', '{"type": "object", "properties": {"a": 1}, "required": 7}'],
+)  # fmt: skip
+def test_any_header_makes_a_form(header: str | None) -> None:
+    headers = {} if header is None else {ANSWER_HEADER: header}
+    fields = fields_of(schema_in(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))
+    assert json.dumps(read(fields, {field.name: ["null"] for field in fields})) is not None

@@ -1,0 +1,84 @@
+"""Words and numbers in the templates."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tq.client.models import TaskInfo
+from tq.client.operations.api_keys import Change
+from tq.model.enums import Reason
+from tq.observability.node_diagnostics import Problem, why
+from tq.system import RealClock
+from tq.web.ui.render import REASONS, Renderer, change_words, host, speed, told, what
+
+ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
+
+
+@pytest.mark.parametrize(
+    ("number", "said"),
+    [
+        (None, ""),
+        (0, ""),
+        (1 / 60, "1<small>/min</small>"),
+        (0.5, "0.5<small>/s</small>"),
+        (1234.5, "1,234<small>/s</small>"),
+    ],
+)
+def test_what_is_rare_is_told_a_minute(number: float | None, said: str) -> None:
+    assert speed(number) == said
+
+
+@pytest.mark.parametrize(
+    ("facts", "said"),
+    [
+        ({"queue": "mail", "paused": True, "reason": "away"}, "mail, away"),
+        (
+            {"key": "h2G5", "name": "deploy", "permissions": ["read", "submit"], "queues": []},
+            "deploy, read, submit",
+        ),
+    ],
+)
+def test_what_was_changed(facts: dict[str, Any], said: str) -> None:
+    assert told(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == said
+
+
+def test_who_has_paused_a_queue_is_said_so() -> None:
+    said = [change_words(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES]
+    assert said == ["paused", "resumed", "set"]
+
+
+PAUSES: list[dict[str, Any]] = [{"paused": True}, {"paused": False}, {"rate": "5/s"}]
+
+
+@pytest.mark.parametrize(
+    ("address", "shown"),
+    [("10.0.0.7:4711", "10.0.0.7"), ("10.0.0.7", "10.0.0.7"), ("[::1]:4711", "[::1]"), ("::1", "::1"), ("", "")],
+)
+def test_an_address_is_shown_without_its_port(address: str, shown: str) -> None:
+    assert host(address) == shown
+
+
+def test_ids_are_links_and_all_else_stays_text() -> None:
+    text = Renderer(RealClock()).linked(f"<b> waits for task {ID}")
+    assert text.startswith("&lt;b&gt; waits for task <a ")
+    assert 'href="/tasks/01a29d3e-7d6b-7d98-84a2-8a4896e2ea61"' in text
+
+
+def test_a_problem_leads_to_where_it_can_be_seen() -> None:
+    renderer = Renderer(RealClock())
+    assert renderer.problem_url(Problem("no_worker", "now", "", "mail")) == "/queues/mail"
+    assert renderer.problem_url(Problem("no_worker", "now", "")) == "/workers"
+
+
+def test_why_a_node_cannot_be_reached_is_said_without_numbers() -> None:
+    assert why("[Errno 111] Error connecting to ('127.0.0.1', 7400): Connection refused") == "Connection refused"
+    assert why("no answer for 3 s") == "no answer for 3 s"
+
+
+def test_a_list_says_in_words_why_tasks_without_an_error_ended() -> None:
+    with_error = {Reason.NONE, Reason.ATTEMPTS, Reason.PERMANENT, Reason.FUTILE}
+    assert set(REASONS) == {reason.name.lower() for reason in Reason if reason not in with_error}
+    task = TaskInfo(id="id", type="t", queue="q", state="skipped", priority=150, reason="unmet")
+    assert what(task) == "a task that it depends on did not end as needed"

@@ -1,0 +1,62 @@
+"""What can be done about a task."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tq.client.models import WorkerInfo
+from tq.web.ui.suggestions import advice, first_submit
+
+
+def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
+    return WorkerInfo("w", "w", types, queues, 0, None, None, False, {}, {})
+
+
+TASK = {"type": "pdf", "queue": "print", "reason": None}
+
+
+@pytest.mark.parametrize(
+    ("facts", "said", "command"),
+    [
+        ({"state": "pending", "paused": {"by": "ann"}, "has_worker": False}, "is resumed", "tq queues resume print"),
+        ({"state": "pending", "has_worker": False}, "a handler for pdf", "tq worker MODULE --queues print"),
+        ({"state": "pending", "has_worker": True, "ahead": 3}, "More workers", "tq worker MODULE --concurrency N"),
+        ({"state": "pending", "limit": {"name": "order_key", "held_by": ["x"]}}, "order key", "tq explain x"),
+        ({"state": "pending", "ahead": 3, "limit": {"name": "rate"}}, "rate limit", "tq queues set print --rate RATE"),
+        ({"state": "dead", "reason": "poison"}, "the worker's log", ""),
+        (
+            {"state": "cancelled", "is_undone": True, "refused_undos": [["u", "refund", "full"]]},
+            "what refund would",
+            "",
+        ),
+    ],
+)
+def test_what_can_be_done(facts: dict[str, Any], said: str, command: str) -> None:
+    (found,) = advice({**TASK, **facts}, ())
+    assert said in found.text
+    assert found.command == command
+
+
+@pytest.mark.parametrize("state", ["running", "completed", "scheduled"])
+def test_nothing_is_said_where_nothing_helps(state: str) -> None:
+    assert advice({**TASK, "state": state}, ()) == []
+
+
+def test_a_slip_in_the_name_is_told_first() -> None:
+    found = advice({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
+    assert found[0].text == "Workers run make.pdf: did you mean that?"
+
+
+def test_the_first_task_to_submit_is_one_that_somebody_runs() -> None:
+    assert (
+        first_submit(None)
+        == first_submit([worker(("fail", "echo"), ())])
+        == "tq submit --type echo --payload hello --wait"
+    )
+    celery = worker(("celery.map", "message", "shop.add"), ())
+    assert first_submit([celery]) == "python -c 'from shop import add; add.delay()'"
+    assert "--type own" in first_submit([celery, worker(("own",), ())])
+    mine = first_submit([worker(("shop.b",), ()), worker(("shop.a b",), ())])
+    assert mine == """tq submit --type 'shop.a b' --payload '{"ARGUMENT": "VALUE"}' --wait"""

@@ -1,0 +1,136 @@
+"""What the page of a task shows is bounded by its bytes, whatever shape users' data has."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import attrs
+import pytest
+
+from tq.client.models import Attempt, TaskInfo
+from tq.client.operations.steps import StepInfo
+from tq.model.task_spec import JSON
+from tq.protocol.outcomes import with_log
+from tq.system import RealClock
+from tq.web.api.steps import SHOWN_MAX, Shown, drawn
+from tq.web.ui.render import Renderer
+from tq.web.ui.truncate import CUT, ITEM_BYTES_MAX, PAGE_BYTES_MAX, Excerpts, editable, readable
+
+PAGE_MAX = PAGE_BYTES_MAX + ITEM_BYTES_MAX + 100_000
+"""A form with the payload, and all else."""
+
+
+def nested(depth: int) -> bytes:
+    return b"[" * depth + b"]" * depth
+
+
+SHAPES: dict[str, bytes] = {
+    "deep": nested(250),
+    "deeper": nested(900),
+    "deepest": nested(30_000),
+    "wide": json.dumps([0] * 20_000).encode(),
+    "wide and deep": b"[" * 60 + json.dumps([0] * 20_000).encode() + b"]" * 60,
+    "small things": b"[" + b",".join([b"{}"] * 21_000) + b"]",
+    "long": b'"' + b"x" * 10_000_000 + b'"',
+    "quotes": json.dumps(["'<&>"] * 9_000).encode(),
+    "other letters": json.dumps("\U0001f600" * 15_000, ensure_ascii=False).encode(),
+    "half a pair": b'["\\ud800"]',
+    "bytes": bytes(range(256)) * 1_000,
+}
+
+
+def page(steps: Shown | None = None, *, is_undone: bool = False, **more: Any) -> str:
+    task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
+    return Renderer(RealClock()).page(
+        "task.html", task=task, why="", advice=[], payload_text=editable(task.payload or b"", task.content_type),
+        here="/tasks", address="/tasks", may=lambda _operation: True, is_in=True, nav=[], has_login=False, seen=None,
+        said="", said_bad=False, mood=None, once="", steps=steps, asked=None, refused_undos={"u2": "this id is taken <"}, is_undone=is_undone,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_what_steps_have_returned(shape: str) -> None:
+    """Of many, as of one."""
+    step = StepInfo("1", "step", "think", 1.0, 2.0, "completed", SHAPES[shape], JSON, ("E", "x" * 99_999, "y" * 99_999))
+    steps = [attrs.evolve(step, key=str(at), error=None if at % 2 else step.error) for at in range(SHOWN_MAX)]
+    assert len(page(Shown(drawn(steps, {}, 3.0), 0, False)).encode()) < PAGE_MAX + 200 * SHOWN_MAX
+
+
+def test_what_is_undone_cannot_be_retried() -> None:
+    assert ">Retry<" in page()
+    assert ">Retry<" not in page(is_undone=True)
+
+
+def test_a_step_says_what_became_of_its_undo() -> None:
+    """u2 was refused: its id is that of another task."""
+    steps = [StepInfo(f"u{n}", "step", "charge", 1.0, 2.0, "completed", undo=f"u{n}") for n in range(1, 6)]
+    states = {"u1": "pending", "u2": "pending", "u4": "completed", "u5": "dead"}
+    known = {id: TaskInfo(id, "refund", "q", state, 150) for id, state in states.items()}
+    shown = page(Shown(drawn(steps, known, 3.0), 0, False))
+    assert shown.count("undone by refund: pending") == 1
+    assert shown.count("not undone: this id is taken &lt;") == 1
+    assert shown.count("can be undone") == 1
+    assert shown.count("undone by refund<") == 1
+    assert shown.count("not undone: refund is dead") == 1
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("content_type", [JSON, "text/plain"])
+def test_payload_and_result(shape: str, content_type: str) -> None:
+    data = SHAPES[shape]
+    shown = page(payload=data, content_type=content_type, result=data, result_content_type=content_type)
+    assert len(shown.encode()) < PAGE_MAX
+
+
+def test_errors_headers_tags_and_what_it_waits_for() -> None:
+    error = ("E" * 20_000, "<" * 20_000, '"' * 20_000)
+    attempts = [Attempt("failed", n, n, 1.0, 2.0, "w" * 128, error) for n in range(64)]
+    shown = page(
+        payload=SHAPES["quotes"], content_type=JSON, error=error, history=attempts,
+        headers={f"&{n}": "&" * 120 for n in range(64)}, tags=tuple(f"{n:03}" + "&" * 125 for n in range(32)),
+        depends_on=tuple((f"{n:032x}", "success") for n in range(1_000)),
+    )  # fmt: skip
+    assert len(shown.encode()) < PAGE_MAX
+    assert "and 980 more" in shown
+
+
+def test_what_a_failed_attempt_has_logged_stands_by_itself() -> None:
+    error = with_log(["ValueError", "x", "Traceback: …"], ["12:00:00.000 info shop: paid"])
+    shown = page(error=tuple(error))
+    assert '<summary>Last lines of its log</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
+    assert '<summary>Traceback</summary><pre tabindex="0">Traceback: …</pre>' in shown
+
+
+def test_what_fits_is_whole_and_indented() -> None:
+    assert readable(b'{"a":[1,"\xc3\xa9"]}', JSON) == '{\n  "a": [\n    1,\n    "é"\n  ]\n}'
+    assert readable(b"not json", JSON) == "not json"
+    assert readable(nested(250), JSON) == nested(250).decode(), "its indentation would be 60 times as much"
+    assert readable(b"\xff\x00", None) is None
+    assert Excerpts()("a < b") == "a &lt; b"
+
+
+def test_what_does_not_fit_is_cut_and_nothing_of_it_is_lost_in_a_form() -> None:
+    excerpt = Excerpts()
+    assert excerpt("abc<<<<", 9) == f"abc{CUT}"
+    assert excerpt("é" * 10, 5) == f"éé{CUT}"
+    assert editable(b"x" * ITEM_BYTES_MAX, None) == "x" * ITEM_BYTES_MAX
+    assert editable(b'"' * ITEM_BYTES_MAX, None) is None
+
+
+@pytest.mark.parametrize(
+    ("data", "content_type", "shown"),
+    [
+        (b'{"a":1}', JSON, '{\n  "a": 1\n}'),
+        (b'{"a":1.50}', JSON, '{"a":1.50}'),
+        (b'{"a":1,"a":2}', JSON, '{"a":1,"a":2}'),
+        (b'["\\u00fc"]', JSON, '[\n  "ü"\n]'),
+        (b"{", JSON, "{"),
+        (b"a\r\nb\r\n", "text/plain", "a\r\nb\r\n"),
+        (b"a\r\nb\n", "text/plain", None),
+        (b"\xff", "text/plain", None),
+        (b"\x00", None, None),
+    ],
+)
+def test_what_is_edited_stays_what_it_is(data: bytes, content_type: str, shown: str | None) -> None:
+    assert editable(data, content_type) == shown

@@ -1,0 +1,223 @@
+"""What handlers return and raise, as it goes over the wire."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tq import limits
+from tq.model.enums import COMPLETE, FAIL, SNOOZE
+from tq.protocol import messages as m
+from tq.protocol.codec import decode, encode
+from tq.protocol.outcomes import Said, error_of, failed
+from tq.verdicts import Fatal, RetryAfter, Snooze
+from tq.worker.attempts.outcomes import Result, completed, crashed, raised
+
+
+def caught(error: BaseException, gives_up: Any = None) -> Said:
+    def handler() -> None:
+        raise error
+
+    try:
+        handler()
+    except BaseException as seen:  # noqa: BLE001 - as the frame does
+        return raised(seen, gives_up)
+    raise AssertionError
+
+
+@pytest.mark.parametrize("result", [b"abc", bytearray(b"abc"), memoryview(b"abc")])
+def test_bytes_of_any_kind_are_a_result(result: object) -> None:
+    assert completed("text/plain", result) == (COMPLETE, ["text/plain", b"abc"])
+
+
+def test_none_is_an_empty_result() -> None:
+    assert completed("text/plain", None) == (COMPLETE, ["text/plain", b""])
+
+
+def test_another_type_fails_for_good_and_says_what_it_was() -> None:
+    outcome, (error, permanent, _after) = completed("", {"a": 1})
+    assert (outcome, permanent) == (FAIL, True)
+    assert "returned dict" in error[1]
+
+
+def test_a_result_above_the_bound_fails_for_good() -> None:
+    assert completed("", bytes(limits.RESULT_BYTES_MAX))[0] == COMPLETE
+    outcome, (error, permanent, _after) = completed("", bytes(limits.RESULT_BYTES_MAX + 1))
+    assert (outcome, error[0], permanent) == (FAIL, "ResultTooLarge", True)
+
+
+def test_an_exception_has_its_type_text_and_traceback() -> None:
+    outcome, (error, permanent, after_ms) = caught(ValueError("bad input"))
+    assert (outcome, permanent, after_ms) == (FAIL, False, None)
+    assert error[:2] == ["ValueError", "bad input"]
+    assert "raise error" in error[2]
+
+
+def test_first_frames_of_ours_are_left_out_and_no_later_ones() -> None:
+    """As the frame calls a handler; ``exec`` gives a function another module."""
+    ours: dict[str, Any] = {"__name__": "tq.worker.executors.invoke"}
+    text = (
+        "def outer(f, raised):\n try: f()\n except ValueError as e: return raised(e)\ndef inner():\n raise ValueError"
+    )
+    exec(text, ours)
+
+    def handler() -> None:
+        ours["inner"]()
+
+    trace = ours["outer"](handler, raised)[1][0][2]
+    assert "in outer" not in trace
+    assert trace.index("in handler") < trace.index("in inner")
+
+
+def test_who_says_that_an_error_is_for_good_is_believed_and_may_fail() -> None:
+    assert caught(ValueError("x"), lambda error: str(error) == "x")[1][1] is True
+    assert caught(RetryAfter(5), lambda error: True)[1][1:] == [False, 5_000], "a verdict means what it says"
+    _outcome, (error, permanent, _after) = caught(ValueError("x"), lambda error: 1 / 0)
+    assert permanent is False
+    assert error[1] == "x (and whether to give up could not be told: ZeroDivisionError: division by zero)"
+
+
+def test_a_class_of_a_module_is_named_with_it() -> None:
+    class Odd(Exception):
+        pass
+
+    assert caught(Odd())[1][0][0].endswith("test_outcomes.test_a_class_of_a_module_is_named_with_it.<locals>.Odd")
+
+
+def test_the_verdicts() -> None:
+    assert caught(Snooze(1.5)) == (SNOOZE, 1_500)
+    assert caught(RetryAfter(0.25, "later"))[1][2] == 250
+    assert caught(Fatal("never"))[1][1] is True
+
+
+def test_a_group_of_one_is_told_as_that_one() -> None:
+    """So do nurseries and task groups raise whatever fails in them."""
+    _outcome, (error, permanent, _after) = caught(ExceptionGroup("1 sub-exception", [ConnectionError("gone")]))
+    assert (error[:2], permanent) == (["ConnectionError", "gone"], False)
+    assert "Exception Group Traceback" in error[2]
+    assert caught(ExceptionGroup("x", [ExceptionGroup("y", [Snooze(2)])])) == (SNOOZE, 2_000)
+    assert caught(ExceptionGroup("x", [RetryAfter(2), RetryAfter(3)]))[1][2] == 2_000
+
+
+def test_a_fatal_error_decides_in_a_group_and_another_verdict_does_not() -> None:
+    _outcome, (error, permanent, _after) = caught(ExceptionGroup("x", [ValueError("a"), Fatal("never")]))
+    assert (error[:2], permanent) == (["tq.verdicts.Fatal", "never"], True)
+    _outcome, (error, permanent, after_ms) = caught(ExceptionGroup("x", [ValueError("a"), Snooze(2)]))
+    assert (error[0], permanent, after_ms) == ("ExceptionGroup", False, None)
+
+
+def test_an_exception_that_cannot_be_shown_is_told_all_the_same() -> None:
+    class Mute(Exception):
+        def __str__(self) -> str:
+            raise KeyError("no words")
+
+    assert "could not be made: KeyError" in caught(Mute())[1][0][1]
+
+
+def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays() -> None:
+    error = error_of("T" * 500, "é" * 100_000, "α" * 100_000 + "the last line")
+    assert limits.ERROR_TEXT_BYTES_MAX - 10 <= sum(len(text.encode()) for text in error) <= limits.ERROR_TEXT_BYTES_MAX
+    assert error[2].endswith("the last line")
+    assert "(cut)" in error[1]
+    assert "(cut)" in error[2]
+
+
+@pytest.mark.parametrize("trace", ["", "short", "t" * 16_000])
+@pytest.mark.parametrize("length", [0, 5_000, 49_000, 60_000, 65_536, 10_000_000])
+def test_a_message_has_the_room_that_the_traceback_leaves(length: int, trace: str) -> None:
+    kind, message, traced = error_of("T", "e" * length, trace)
+    assert len(f"{kind}{message}{traced}".encode()) <= limits.ERROR_TEXT_BYTES_MAX
+    assert traced == trace
+    assert message == "e" * length or len(f"{message}{trace}".encode()) >= limits.ERROR_TEXT_BYTES_MAX - 1
+
+
+def test_a_long_message_is_not_repeated_in_the_traceback() -> None:
+    message, trace = caught(ValueError("e" * 60_000))[1][0][1:]
+    assert message == "e" * 60_000
+    assert "in handler" in trace
+
+
+def test_lone_surrogates_do_not_reach_the_wire() -> None:
+    error = error_of("T", "a\ud800b", "c\udfffd")
+    assert error[1:] == ["a?b", "c?d"]
+
+
+class Raises(Exception):
+    """When anything is asked of it."""
+
+    def __str__(self) -> str:
+        raise SystemExit
+
+    __repr__ = __str__
+
+
+class Timeless(RetryAfter):
+    def __init__(self) -> None:
+        """As those forget who do not call the constructor of the base."""
+
+
+def timed(verdict: Any, seconds: Any) -> Any:
+    """As one that was changed later."""
+    verdict.seconds = seconds
+    return verdict
+
+
+def noted(error: Exception) -> Exception:
+    error.__notes__ = [object(), "\udce9"]
+    return error
+
+
+def view_of_nothing() -> memoryview:
+    view = memoryview(b"x")
+    view.release()
+    return view
+
+
+@pytest.mark.parametrize("seconds", [1.8e9, 1e18, 10**400, float("nan"), float("inf"), -1, None])
+def test_a_time_that_cannot_be_is_a_failure_in_words_with_the_backoff_of_the_task(seconds: Any) -> None:
+    for verdict in (timed(RetryAfter(1), seconds), timed(Snooze(1), seconds)):
+        outcome, (error, permanent, after_ms) = caught(verdict)
+        assert (outcome, permanent, after_ms) == (FAIL, False, None)
+        assert "seconds from now" in error[1]
+
+
+@pytest.mark.parametrize("make", [RetryAfter, Snooze])
+def test_a_number_that_no_float_can_hold_is_refused_as_others_are(make: Any) -> None:
+    with pytest.raises(ValueError, match="seconds must be a finite number"):
+        make(10**400)
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        caught(Raises()),
+        caught(Timeless()),
+        caught(SystemExit(3)),
+        caught(KeyboardInterrupt()),
+        caught(noted(ValueError("\udce9" * 70_000))),
+        caught(BaseExceptionGroup("many", [Raises(), ExceptionGroup("\ud800", [ValueError("x" * 100_000)] * 99)])),
+        caught(type("é" * 300, (Exception,), {"__module__": None})()),
+        caught(ValueError("x"), lambda error: 1 / 0),
+        caught(timed(RetryAfter(1), 1e300)),
+        caught(timed(Snooze(1), 1e300)),
+        completed("", Result("x" * 129, b"")),
+        completed("", Result("\ud800", b"")),
+        completed("", Result(None, b"")),  # type: ignore[arg-type]
+        completed("", Result("", "text")),  # type: ignore[arg-type]
+        completed("", view_of_nothing()),
+        completed("text/plain", b"x"),
+        failed("T", "m", "t"),
+        caught(Snooze(0)),
+        caught(RetryAfter(3)),
+        caught(OSError(5, "x")),
+    ],
+)
+def test_the_protocol_takes_what_we_make(said: Said) -> None:
+    message = m.TaskResult(1, bytes(16), [[bytes(16), 5, said[0], said[1]]])
+    frame = encode(message)
+    assert decode(frame[4], frame[5:]) == message
+
+
+def test_a_crash_names_its_cause() -> None:
+    assert crashed("WorkerCrashed", "SIGSEGV")[1] == ["WorkerCrashed", "SIGSEGV", ""]

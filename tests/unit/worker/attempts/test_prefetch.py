@@ -1,0 +1,296 @@
+"""What a worker has at hand beyond its slots: how much, in which order it begins, and when it goes back."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tests.unit.worker.rig import Rig, grant, id_of, only
+from tq import limits
+from tq.errors import Unsupported
+from tq.model.enums import CANCELLED, COMPLETE, UNSTARTED
+from tq.protocol import messages as m
+from tq.worker.attempts.attempt import Job
+from tq.worker.attempts.prefetch import HELD_MS, SPAN_MS
+from tq.worker.core import GATHER_MS, State
+
+DONE = (COMPLETE, ["", b"done"])
+
+
+class Busy(Rig):
+    """One slot, tasks of a millisecond, and a broker that has as many as are asked for. The task under way
+    is always the last one in ``started``."""
+
+    def __init__(self, concurrency: int = 1, features: tuple[str, ...] = ("slots",), **more: Any) -> None:
+        super().__init__(concurrency, features=list(features), **more)
+        self.number = 0
+        self.claims = [self.open()]
+        self.said: list[list[Any]] = []  # outcomes
+
+    def feed(self, *grants: list[Any]) -> None:
+        """Answer the last claim: with all that it asks for, or with these."""
+        claim = self.claims[-1]
+        if not grants:
+            first, self.number = self.number + 1, self.number + claim.max_n
+            grants = tuple(grant(number) for number in range(first, first + claim.max_n))
+        self.granted(claim, *grants)
+        self.hear(self.answer)
+
+    def hear(self, messages: list[m.Message]) -> None:
+        for message in messages:
+            if isinstance(message, m.ClaimTask):
+                self.claims.append(message)
+            elif isinstance(message, m.TaskResult):
+                self.said += message.items
+                self.hear(self.answered(message))
+
+    def end(self, ms: int = 1, job: Job | None = None) -> None:
+        self.hear(self.after(ms))
+        self.core.finished(self.started[-1] if job is None else job, DONE)
+        self.hear(self.step())
+
+    def work(self, tasks: int) -> None:
+        """So many end, a millisecond each."""
+        for _ in range(tasks):
+            claims = len(self.claims)
+            self.end()
+            if len(self.claims) > claims:
+                self.feed()
+
+    @property
+    def at_hand(self) -> list[int]:
+        return sorted(set(self.core.jobs.held) - set(self.core.jobs.running))
+
+
+def busy(**more: Any) -> Busy:
+    """It has tasks at hand."""
+    rig = Busy(**more)
+    rig.feed()
+    rig.work(100)
+    assert len(rig.at_hand) > SPAN_MS // 4
+    return rig
+
+
+def test_it_has_as_many_at_hand_as_it_ends_in_a_moment() -> None:
+    rig = busy()
+    assert [claim.slots for claim in rig.claims[:3]] == [None, 1, 0]  # nothing is known yet
+    seen = []
+    for _ in range(100):
+        rig.work(1)
+        seen.append(len(rig.at_hand))
+    assert min(seen) >= SPAN_MS // 4
+    assert max(seen) <= SPAN_MS
+    last = rig.claims[-1]
+    assert (last.slots, last.wait_ms) == (0, 0), "it asks before it stands still, and nobody waits at the broker for it"
+    assert len(rig.claims) < 40, "a claim brings many tasks"
+
+
+def test_long_tasks_are_not_claimed_ahead() -> None:
+    rig = Busy(concurrency=4)
+    rig.feed()
+    for _ in range(20):
+        rig.end(SPAN_MS * 2, rig.started[-4])
+        rig.feed()
+        assert rig.claims[-1].slots is None
+    assert rig.at_hand == []
+
+
+def test_none_at_all_where_that_is_said_or_the_broker_does_not_know_it() -> None:
+    for rig in (Busy(ahead=0), Busy(features=())):
+        rig.feed()
+        rig.work(50)
+        assert {(claim.max_n, claim.slots) for claim in rig.claims} == {(1, None)}
+
+
+def test_what_waits_behind_a_long_task_goes_back() -> None:
+    rig = busy()
+    waiting = rig.at_hand
+    rig.said.clear()
+    rig.hear(rig.after(HELD_MS - 20))
+    assert rig.said == []
+    rig.hear(rig.after(20))
+    assert [item[1:] for item in rig.said] == [[fence, UNSTARTED, None] for fence in waiting]
+    assert list(rig.core.jobs.held) == list(rig.core.jobs.running)
+    claims = len(rig.claims)
+    rig.end(1_000)
+    assert len(rig.claims) == claims + 1
+    assert rig.claims[-1].slots is None, "it begins anew, with what it has a slot for"
+
+
+def test_the_highest_priority_begins_first_also_if_it_came_later() -> None:
+    rig = busy()
+    while rig.claims[-1].slots != 0 or len(rig.claims) < 3:
+        rig.work(1)
+    claims = len(rig.claims)
+    while len(rig.claims) == claims:
+        rig.end()
+    waiting = rig.at_hand
+    rig.feed(grant(9_001, priority=100), grant(9_002, priority=200), grant(9_003, priority=200))
+    begun = len(rig.started)
+    for _ in range(len(waiting) + 3):
+        rig.end()
+    assert [job.fence for job in rig.started[begun : begun + len(waiting) + 3]] == [9_002, 9_003, *waiting, 9_001]
+
+
+def test_a_drain_gives_back_what_has_not_begun() -> None:
+    rig = busy()
+    waiting = rig.at_hand
+    rig.said.clear()
+    rig.core.drain()
+    rig.hear(rig.step())
+    assert [item[1:] for item in rig.said] == [[fence, UNSTARTED, None] for fence in waiting]
+    rig.core.finished(rig.started[-1], DONE)
+    rig.hear(rig.step())
+    assert rig.core.state is State.CLOSING
+
+
+def test_the_last_words_have_it_too() -> None:
+    rig = busy()
+    waiting = rig.at_hand
+    report = only(rig.core.farewell(), m.TaskResult)
+    assert [item[1] for item in report.items] == waiting
+
+
+def test_a_cancel_of_what_has_not_begun_is_answered_at_once() -> None:
+    rig = busy()
+    fence = rig.at_hand[0]
+    rig.said.clear()
+    assert rig.core.session is not None
+    rig.core.received(m.CancelRunning(rig.core.session, [[id_of(fence), fence, 10_000]]))
+    rig.hear(rig.step() + rig.after(GATHER_MS))
+    assert rig.said == [[id_of(fence), fence, CANCELLED, None]]
+    assert rig.stopped == []
+    rig.work(50)
+    assert fence not in [job.fence for job in rig.started]
+
+
+def test_what_was_lost_meanwhile_does_not_begin() -> None:
+    rig = busy()
+    lost, *_others = rig.at_hand
+    assert rig.core.session is not None
+    rig.core.heard(rig.core.session, m.HeartbeatReply(1, [], [[id_of(lost), lost]], False))
+    rig.end()
+    assert lost not in [job.fence for job in rig.started]
+    rig.core.session_lost(rig.core.session)
+    assert rig.at_hand == []
+    begun = len(rig.started)
+    rig.core.finished(rig.started[-1], DONE)
+    rig.step()
+    assert len(rig.started) == begun
+
+
+def test_a_leader_of_an_older_version_behind_the_broker_is_asked_for_free_slots() -> None:
+    rig = Busy()
+    rig.feed()
+    rig.end()
+    claim = rig.claims[-1]
+    assert claim.slots == 1
+    rig.hear(rig.refused(claim.rid, Unsupported("CLAIM_TASK has 7 fields: this broker knows 6 of them")))
+    again = rig.claims[-1]
+    assert (again.seq, again.max_n, again.slots, again.wait_ms) == (claim.seq, 1, None, limits.CLAIM_WAIT_MS_MAX)
+
+
+def test_what_a_thread_has_begun_by_itself_is_not_begun_again() -> None:
+    rig = busy()
+    first, begun = rig.started[-1], len(rig.started)
+    second = rig.core.jobs.follow(first)
+    assert second is not None
+    second.is_begun = True
+    third = rig.core.jobs.follow(second)  # one for another executor
+    rig.core.finished(first, DONE)
+    rig.step()
+    assert list(rig.core.jobs.running.values()) == [second]
+    rig.core.finished(second, DONE)
+    rig.step()
+    assert list(rig.core.jobs.running.values()) == [third]
+    assert rig.started[begun:] == [third]
+
+
+def test_outcomes_gather_while_tasks_are_at_hand_and_leave_at_once_without() -> None:
+    rig = busy()
+    rig.hear(rig.after(GATHER_MS))
+    rig.said.clear()
+    rig.end(0)
+    rig.end(1)
+    assert rig.said == []
+    assert rig.core.wake_ms() == rig.clock.monotonic_ms() + GATHER_MS - 1
+    rig.hear(rig.after(GATHER_MS))
+    assert len(rig.said) == 2
+    while rig.at_hand:
+        rig.end(0)
+    rig.said.clear()
+    rig.end(0)
+    assert len(rig.said) == 1
+
+
+# ---- over time ---------------------------------------------------------------------------------------
+
+
+class Life:
+    """A worker with 4 slots at a broker that has tasks without end, and answers after
+    ``answer_ms``. ``task_ms``: of each, by number."""
+
+    def __init__(self, answer_ms: int, task_ms: Callable[[int], int]) -> None:
+        self.rig = Rig(4, features=["slots"])
+        self.ended = self.given_back = self.most_at_hand = 0
+        self._answer_ms = answer_ms
+        self._task_ms = task_ms
+        self._events: list[tuple[int, int, Any]] = []
+        self._count = itertools.count(1)
+        self._numbers = itertools.count(1)
+        self.rig.connect()
+        self.rig.register()
+
+    def run(self, ms: int) -> Life:
+        rig, events = self.rig, self._events
+        end_ms = rig.clock.monotonic_ms() + ms
+        self._take(rig.step())
+        while rig.clock.monotonic_ms() < end_ms:
+            wake_ms = rig.core.wake_ms() or end_ms
+            rig.clock.advance_ms(max(0, min(wake_ms, events[0][0]) - rig.clock.monotonic_ms()))
+            while events and events[0][0] <= rig.clock.monotonic_ms():
+                self._happens(heapq.heappop(events)[2])
+            self._take(rig.step())
+        return self
+
+    def _happens(self, event: Any) -> None:
+        core = self.rig.core
+        if isinstance(event, Job):
+            core.finished(event, DONE)
+            self.ended += 1
+        elif isinstance(event, m.ClaimTask):
+            core.received(m.ClaimReply(event.rid, 1, [grant(next(self._numbers)) for _ in range(event.max_n)]))
+        elif isinstance(event, m.TaskResult):
+            self.given_back += sum(item[2] == UNSTARTED for item in event.items)
+            core.received(m.ResultReply(event.rid, 1, [0] * len(event.items)))
+
+    def _take(self, messages: list[m.Message]) -> None:
+        for message in messages:
+            self._after(self._answer_ms, message)
+        while self.rig.started:
+            job = self.rig.started.pop()
+            self._after(self._task_ms(job.fence), job)
+        self.most_at_hand = max(self.most_at_hand, len(self.rig.core.ahead))
+
+    def _after(self, ms: int, event: Any) -> None:
+        heapq.heappush(self._events, (self.rig.clock.monotonic_ms() + ms, next(self._count), event))
+
+
+@pytest.mark.parametrize(("answer_ms", "least"), [(1, 3_900), (3, 3_900), (10, 3_600), (20, 1_600), (50, 500)])
+def test_short_tasks_hardly_wait_for_the_broker(answer_ms: int, least: int) -> None:
+    """Four at a time of 1 ms could be 4,000 in a second; a claim for each four would let 80 to 2,000 end."""
+    life = Life(answer_ms, lambda _number: 1).run(1_000)
+    assert life.ended > least
+    assert life.most_at_hand <= 4 * SPAN_MS
+    assert life.given_back == 0
+
+
+def test_tasks_of_all_lengths_keep_few_others_waiting() -> None:
+    """Every hundredth takes a second, so that all slots are taken again and again."""
+    life = Life(3, lambda number: 1_000 if number % 100 == 0 else 1).run(20_000)
+    assert life.ended > 5_000
+    assert life.given_back < life.ended / 5

@@ -1,0 +1,41 @@
+"""Frames between a worker and its child processes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tq.model import cbor
+from tq.worker.executors import pipe_protocol
+
+FRAMES = [[pipe_protocol.READY, None], [pipe_protocol.SAID, 0, ["", b"x" * 5_000]], [pipe_protocol.STOP, True]]
+
+
+def test_frames_come_out_as_they_went_in_however_they_are_split() -> None:
+    data = b"".join(map(pipe_protocol.pack, FRAMES))
+    for step in (1, 3, 4, 1_000, len(data)):
+        unpacker = pipe_protocol.Unpacker()
+        found = []
+        for start in range(0, len(data), step):
+            found += unpacker.feed(data[start : start + step])
+        assert found == FRAMES, f"in pieces of {step}"
+
+
+def test_a_tail_waits() -> None:
+    unpacker = pipe_protocol.Unpacker()
+    assert unpacker.feed(pipe_protocol.pack(FRAMES[0]) + pipe_protocol.pack(FRAMES[1])[:-1]) == FRAMES[:1]
+    assert unpacker.feed(pipe_protocol.pack(FRAMES[1])[-1:]) == FRAMES[1:2]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"GET / HTTP/1.1\r\n",
+        pipe_protocol.pack(3),
+        pipe_protocol.pack([]),
+        b"\0\0\0\1\xff",
+        b"\0\0\0\2" + cbor.dumps([7, 1])[:2],
+    ],
+)  # type: ignore[arg-type]
+def test_what_is_no_frame_is_a_value_error(data: bytes) -> None:
+    with pytest.raises(ValueError, match=r"frame|CBOR"):
+        pipe_protocol.Unpacker().feed(data)

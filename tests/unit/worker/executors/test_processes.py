@@ -1,0 +1,445 @@
+"""Handlers in real child processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from tests.unit.worker.jobs import Ends, a_job, tell
+from tests.unit.worker.process_handlers import HANDLERS
+from tq.errors import ResourceFailed, StaleFence, TqError
+from tq.model.enums import COMPLETE, FAIL, UNSTARTED
+from tq.sim.random import SeededRandom
+from tq.worker.attempts.attempt import Job, Why
+from tq.worker.attempts.inputs import Got, Inputs
+from tq.worker.attempts.outcomes import CRASHED, SAID_STOPPED, STOPPED
+from tq.worker.context import Context, Saved
+from tq.worker.durable.step_log import Memory
+from tq.worker.durable.writer import Row, Stored
+from tq.worker.executors.processes import Processes
+from tq.worker.executors.recycling import NEVER, Recycling
+
+MODULE = "tests.unit.worker.process_handlers"
+
+
+class Rig:
+    def __init__(self, nursery: trio.Nursery, target: str, recycling: Recycling) -> None:
+        self.ends = Ends()
+        self.processes = Processes(self.ends, nursery, target, recycling, SeededRandom(7))
+
+    def start(self, type: str, payload: bytes = b"", number: int = 1) -> Job:
+        job = a_job(HANDLERS, type, payload, number)
+        self.processes.start(job)
+        return job
+
+    async def until_ended(self, count: int) -> None:
+        await until(lambda: len(self.ends.said) >= count)
+
+    async def result(self, type: str, payload: bytes = b"", number: int = 1) -> bytes:
+        self.start(type, payload, number)
+        await self.until_ended(number)
+        outcome, body = self.ends.of(number)
+        assert outcome == COMPLETE, body
+        result: bytes = body[1]
+        return result
+
+
+async def until(look: Callable[[], bool]) -> None:
+    with trio.fail_after(60):
+        while not look():
+            await trio.sleep(0.005)
+
+
+@asynccontextmanager
+async def a_rig(target: str = MODULE, recycling: Recycling = NEVER) -> AsyncIterator[Rig]:
+    processes: Processes | None = None
+    try:
+        async with trio.open_nursery() as nursery:
+            rig = Rig(nursery, target, recycling)
+            processes = rig.processes
+            yield rig
+            nursery.cancel_scope.cancel()
+    finally:
+        if processes is not None:
+            processes.close()  # once its tasks are over, as the worker does
+
+
+async def test_a_child_runs_one_job_after_the_other() -> None:
+    async with a_rig() as rig:
+        first = await rig.result("pid", number=1)
+        second = await rig.result("pid", number=2)
+        assert int(first) != os.getpid()
+        assert first == second
+        assert rig.processes.pids == [int(first)]
+
+
+class Kept:
+    """A channel that answers at once."""
+
+    remembers = True
+
+    def __init__(self, error: TqError | None = None) -> None:
+        self.saves: list[tuple[int, bytes | None]] = []
+        self.words: list[Any] = []
+        self._error = error
+
+    def tell(self, context: Context) -> None:
+        self.words.append(context.word)
+
+    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
+        self.saves.append((context.fence, data))
+        done(self._error)
+
+
+async def test_what_a_handler_says_on_the_way_goes_through_the_channel_of_its_job() -> None:
+    async with a_rig() as rig:
+        channel = Kept()
+        for number, kept in ((1, None), (2, b"old")):
+            job = a_job(HANDLERS, "keeps", b"new", number)
+            job.context.channel, job.context.checkpoint_data = channel, kept
+            rig.processes.start(job)
+            await rig.until_ended(number)
+        assert [rig.ends.of(number)[1][1] for number in (1, 2)] == [b"nothing new", b"old new"]
+        assert channel.saves == [(1_001, b"new"), (1_002, b"new")]
+        # A word may be lost, or overtaken by the next one, on a busy machine; none is made up.
+        assert {word[:2] for word in channel.words} <= {(1, 2), (2, 2)}
+
+
+async def test_what_is_said_of_a_job_that_is_over_is_not_taken_for_the_next_one() -> None:
+    async with a_rig() as rig:
+        channel = Kept()
+        for number, type_ in ((1, "keeps"), (2, "talks-of-the-last")):
+            job = a_job(HANDLERS, type_, b"new", number)
+            job.context.channel = channel
+            rig.processes.start(job)
+            await rig.until_ended(number)
+        assert rig.ends.of(2)[1][1] == b"StaleFence"
+        assert channel.saves == [(1_001, b"new")]
+        assert 99 not in [word[0] for word in channel.words]
+
+
+async def test_what_a_handler_remembers_goes_through_the_channel_and_comes_with_the_next_attempt() -> None:
+    rows: list[list[Any]] = []
+
+    class Remembering(Kept):
+        def now_ms(self) -> int:
+            return 0
+
+        def remember(self, context: Context, number: int, new: list[Row], done: Callable[[Stored], None]) -> None:
+            assert number == len(rows)
+            rows.extend([7, row] for row, _undo, _is_further in new)
+            done((7, [0] * len(new)))
+
+    async with a_rig() as rig:
+        for number in (1, 2, 3):
+            job = a_job(HANDLERS, "pays", b"500", number)
+            job.context.id_bytes = bytes(16)
+            job.context.channel = Remembering()
+            if rows:
+                job.context.memory = Memory(job.context, [7, rows, None])
+            rig.processes.start(job)
+            await rig.until_ended(number)
+        first, second, third = (rig.ends.of(number)[1][1] for number in (1, 2, 3))
+        assert first.startswith(b"500 by ")
+        assert first == second == third
+        assert len(rows) == 1
+
+
+async def test_a_refused_checkpoint_fails_the_attempt() -> None:
+    async with a_rig() as rig:
+        job = a_job(HANDLERS, "keeps", b"new")
+        job.context.channel = Kept(StaleFence("gone"))
+        rig.processes.start(job)
+        await rig.until_ended(1)
+        outcome, body = rig.ends.of(1)
+        assert (outcome, body[0][:2]) == (FAIL, ["tq.errors.StaleFence", "gone"])
+
+
+async def test_results_of_others_that_did_not_come_with_the_grant_are_asked_for() -> None:
+    large = b"x" * 3_000_000  # more than the pipe takes at once
+
+    class More(Kept):
+        def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool) -> None:
+            page = int.from_bytes(cursor, "big")
+            row = [0, bytes(16), "completed", "text/plain", large + b"%d" % page, None]
+            got(
+                ([row], None if page == 3 else (page + 1).to_bytes(1, "big"))
+                if context.fence == 1_001
+                else StaleFence("gone")
+            )
+
+    async with a_rig() as rig:
+        for number in (1, 2):
+            job = a_job(HANDLERS, "takes", number=number)
+            job.context.channel = More(None)
+            job.context.inputs = Inputs([[""], [[0, bytes(16), "completed", "text/plain", b"0", None]], b"\1"])
+            rig.processes.start(job)
+        await rig.until_ended(2)
+        assert rig.ends.of(1)[1][1] == b"x" * 19 + b"3"
+        assert rig.ends.of(2)[1][0][:2] == ["tq.errors.StaleFence", "gone"]
+
+
+async def test_jobs_run_side_by_side_in_children_of_their_own() -> None:
+    async with a_rig() as rig:
+        for number in (1, 2):
+            rig.start("pid", number=number)
+        await rig.until_ended(2)
+        assert len({rig.ends.of(number)[1][1] for number in (1, 2)}) == 2
+
+
+async def test_the_context_goes_with_the_job() -> None:
+    async with a_rig() as rig:
+        said = await rig.result("context")
+        assert said == b"('00000000-0000-0000-0000-000000000001', 'context', 'default', 2, 1, 1001, None, {})"
+
+
+async def test_a_large_payload_arrives() -> None:
+    async with a_rig() as rig:
+        rig.start("fail", b"x" * 10_000_000)
+        await rig.until_ended(1)
+        outcome, (error, _permanent, _after) = rig.ends.of(1)
+        assert (outcome, error[:2]) == (FAIL, ["ValueError", "no luck"])
+        assert "process_handlers.py" in error[2]
+
+
+@pytest.mark.parametrize(
+    ("type_", "payload", "cause"),
+    [("exit", b"3", "exit code 3"), ("segfault", b"", "SIGSEGV"), ("exit", b"0", "exit code 0")],
+)
+async def test_a_child_that_ends_crashes_its_attempt_alone(
+    type_: str, payload: bytes, cause: str, tmp_path: Path
+) -> None:
+    async with a_rig() as rig:
+        other = rig.start("spin", str(tmp_path / "other").encode(), number=2)
+        await until((tmp_path / "other").exists)
+        rig.start(type_, payload)
+        await rig.until_ended(1)
+        assert rig.ends.said[0][0] == 1
+        outcome, error = rig.ends.of(1)
+        assert outcome == CRASHED
+        assert cause in error[1]
+        assert len(rig.processes.pids) == 1
+        assert not other.context.cancelled
+
+
+async def test_a_child_killed_from_outside_is_a_crash() -> None:
+    async with a_rig() as rig:
+        pid = int(await rig.result("pid"))
+        await trio.sleep(0)
+        rig.start("stubborn", b"/dev/null", number=2)
+        await until(lambda: rig.processes.pids == [pid])
+        os.kill(pid, signal.SIGKILL)
+        await rig.until_ended(2)
+        assert rig.ends.of(2)[0] == CRASHED
+
+
+async def test_a_child_may_end_itself_with_an_outcome() -> None:
+    async with a_rig() as rig:
+        rig.start("abandon")
+        await rig.until_ended(1)
+        assert rig.ends.of(1) == (FAIL, [["Slow", "too slow", ""], True, None])
+        assert int(await rig.result("pid", number=2)) > 0
+
+
+async def test_a_child_that_died_while_idle_costs_nobody_an_attempt() -> None:
+    async with a_rig() as rig:
+        pid = int(await rig.result("pid"))
+        os.kill(pid, signal.SIGKILL)
+        (child,) = rig.processes._children
+        await until(lambda: child.process.poll() is not None)
+        assert int(await rig.result("pid", number=2)) != pid
+
+
+async def test_a_running_handler_is_told_to_stop_and_its_child_lives(tmp_path: Path) -> None:
+    path = tmp_path / "spin"
+    async with a_rig() as rig:
+        pid = int(await rig.result("pid"))
+        job = rig.start("spin", str(path).encode(), number=2)
+        await until(path.exists)
+        tell(job, Why.LOST)
+        rig.processes.stop(job)
+        await rig.until_ended(2)
+        assert rig.ends.of(2) == SAID_STOPPED
+        assert path.read_text() == "stopped cancelled=True lost=True"
+        assert int(await rig.result("pid", number=3)) == pid
+
+
+async def test_one_that_is_stopped_names_what_it_waits_for(tmp_path: Path) -> None:
+    path = tmp_path / "spin"
+    async with a_rig() as rig:
+        job = rig.start("awaits", str(path).encode())
+        await until(path.exists)
+        tell(job)
+        rig.processes.stop(job)
+        await rig.until_ended(1)
+        assert rig.ends.of(1) == (STOPPED, [[[bytes(16), True]], None, False])
+
+
+async def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
+    path = tmp_path / "stubborn"
+    async with a_rig() as rig:
+        job = rig.start("stubborn", str(path).encode())
+        await until(path.exists)
+        tell(job)
+        rig.processes.stop(job)
+        rig.processes.kill(job)
+        await rig.until_ended(1)
+        assert rig.ends.of(1) == SAID_STOPPED
+        assert rig.processes.pids == []
+
+
+async def test_a_job_stopped_before_its_child_has_begun() -> None:
+    async with a_rig() as rig:
+        job = rig.start("stubborn", b"/dev/null")
+        tell(job)
+        rig.processes.stop(job)
+        await rig.until_ended(1)
+        assert rig.ends.of(1) == SAID_STOPPED
+        (pid,) = rig.processes.pids
+        assert int(await rig.result("pid", number=2)) == pid, "what it has imported so far is not lost"
+
+
+async def test_a_job_whose_time_is_shorter_than_the_import_comes_again() -> None:
+    async with a_rig() as rig:
+        for number in (1, 2):
+            job = a_job(HANDLERS, "pid", number=number)
+            job.timeout_ms = 4
+            rig.processes.start(job)
+            await rig.until_ended(number)
+            assert rig.ends.of(number) == (UNSTARTED, None), "no attempt is counted"
+        (pid,) = rig.processes.pids
+        assert int(await rig.result("pid", number=3)) == pid
+
+
+async def test_a_child_that_hangs_in_its_import_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tq.worker.executors.processes.LOAD_S", 0)
+    async with a_rig() as rig:
+        job = rig.start("pid")
+        (pid,) = rig.processes.pids
+        tell(job)
+        rig.processes.stop(job)
+        await rig.until_ended(1)
+        assert int(await rig.result("pid", number=2)) != pid
+
+
+async def test_a_handler_that_closes_all_descriptors_has_its_time_and_its_result() -> None:
+    async with a_rig() as rig:
+        assert await rig.result("close", b"0.1") == b"closed"
+        job = rig.start("close", b"600", 2)
+        await until(lambda: len(rig.processes.pids) == 1)
+        tell(job)
+        rig.processes.stop(job)
+        rig.processes.kill(job)
+        await rig.until_ended(2)
+        assert rig.ends.of(2) == SAID_STOPPED
+
+
+@pytest.mark.parametrize("way", [b"returns", b"raises", b"exits", b"keeps", b"in a pool"])
+async def test_a_copy_made_by_fork_answers_nothing(way: bytes) -> None:
+    async with a_rig() as rig:
+        assert await rig.result("fork", way) == way
+        assert [await rig.result("fork", b"%d" % number, number) for number in (2, 3)] == [b"2", b"3"]
+        assert len(rig.processes.pids) == 1
+
+
+async def test_a_copy_does_not_leave_the_last_word_of_its_original_either() -> None:
+    async with a_rig() as rig:
+        rig.start("fork", b"is stopped")
+        await rig.until_ended(1)
+        assert rig.ends.of(1)[0] == CRASHED
+
+
+@pytest.mark.parametrize("what", [b"threads", b"descriptors"])
+async def test_a_child_in_which_too_much_was_left_is_replaced(what: bytes) -> None:
+    if what == b"descriptors" and os.sysconf("SC_OPEN_MAX") > 1 << 16:
+        pytest.skip("too many to open them all")
+    async with a_rig() as rig:
+        first = await rig.result("leave", b"little", 1)
+        assert await rig.result("leave", what, 2) == first
+        assert await rig.result("pid", b"", 3) != first
+
+
+async def test_what_a_handler_changes_in_its_process_is_put_back() -> None:
+    async with a_rig() as rig:
+        before = await rig.result("surroundings", b"0", 1)
+        assert await rig.result("spoil", b"", 2) == b""
+        assert await rig.result("surroundings", b"0.4", 3) == before
+        assert len(rig.processes.pids) == 1
+
+
+async def test_a_child_does_not_heed_the_signals_of_the_terminal() -> None:
+    async with a_rig() as rig:
+        assert await rig.result("signals") == b"lives"
+
+
+async def test_a_module_that_a_child_cannot_import_fails_the_attempt_and_says_why() -> None:
+    async with a_rig("tests.unit.worker.broken_handlers") as rig:
+        rig.start("pid")
+        await rig.until_ended(1)
+        outcome, (error, _permanent, _after) = rig.ends.of(1)
+        assert outcome == FAIL
+        assert "only the first process may import this" in error[1]
+        assert rig.processes.pids == []
+
+
+async def test_a_child_without_the_handler_says_so() -> None:
+    async with a_rig("tq.samples") as rig:
+        rig.start("pid")
+        await rig.until_ended(1)
+        assert "no handler for 'pid'" in rig.ends.of(1)[1][0][1]
+
+
+async def test_closing_ends_idle_and_busy_children() -> None:
+    async with a_rig() as rig:
+        await rig.result("pid")
+        rig.start("stubborn", b"/dev/null", number=2)
+        rig.start("stubborn", b"/dev/null", number=3)
+        children = list(rig.processes._children)
+    assert [child.process.returncode is None for child in children] == [False, False]
+    assert rig.processes.pids == []
+
+
+@pytest.mark.parametrize(
+    ("recycling", "lives"), [(Recycling(tasks_max=2), [2, 2, 1]), (Recycling(memory_bytes_max=1), [1] * 5)]
+)
+async def test_a_child_that_has_lived_long_enough_ends_between_two_jobs(recycling: Recycling, lives: list[int]) -> None:
+    async with a_rig(recycling=recycling) as rig:
+        pids = [await rig.result("pid", number=number) for number in range(1, 6)]
+        assert [len(list(group)) for _pid, group in groupby(pids)] == lives
+        assert len(set(pids)) == len(lives)
+        ended = {int(pid) for pid in pids[:-1]} - {int(pids[-1])}
+        await until(lambda: not ended & set(rig.processes.pids))
+        assert not any(Path(f"/proc/{pid}").exists() for pid in ended), "nobody waited for it"
+
+
+async def test_a_first_child_is_there_before_any_job() -> None:
+    async with a_rig() as rig:
+        assert await rig.processes.warm() is None
+        (pid,) = rig.processes.pids
+        assert int(await rig.result("pid")) == pid
+
+
+async def test_a_first_child_that_does_not_get_ready_says_why() -> None:
+    async with a_rig("tests.unit.worker.broken_handlers") as rig:
+        failure = await rig.processes.warm()
+        assert isinstance(failure, ResourceFailed)
+        assert "only the first process may import this" in failure.message
+        assert rig.processes.pids == []
+
+
+async def test_no_child_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.executable", "/nowhere/python")
+    async with a_rig() as rig:
+        rig.start("pid")
+        await rig.until_ended(1)
+        outcome, (error, permanent, _after) = rig.ends.of(1)
+        assert (outcome, permanent) == (FAIL, False)
+        assert "no child process could be started" in error[1]

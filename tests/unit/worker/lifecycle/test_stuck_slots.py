@@ -1,0 +1,92 @@
+"""Slots that are held by handlers which will not end by themselves."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import structlog
+
+from tests.unit.worker.jobs import a_job
+from tq import App, as_completed, current
+from tq.sim.clock import VirtualClock
+from tq.testing import memory_broker
+from tq.worker.attempts.attempt import Job
+from tq.worker.handlers import Handlers
+from tq.worker.lifecycle.stuck_slots import HOPELESS_MS, WAITING_MS, Slots
+
+HANDLERS = Handlers()
+HANDLERS.register("t", lambda payload, ctx: None)
+
+
+def jobs(*numbers: int) -> list[Job]:
+    return [a_job(HANDLERS, "t", number=number) for number in numbers]
+
+
+def test_there_is_no_hope_when_none_stops_for_long() -> None:
+    clock = VirtualClock()
+    slots, running = Slots(2, clock), jobs(1, 2)
+    for job in running:
+        assert not slots.look(running)
+        clock.advance_ms(HOPELESS_MS)
+        assert not slots.look(running), "one may end yet"
+        job.is_given_up = True
+    assert not slots.look(running)
+    clock.advance_ms(HOPELESS_MS - 1)
+    assert not slots.look(running)
+    assert not slots.look(running[:1]), "a slot was free"
+    assert not slots.look(running)
+    clock.advance_ms(HOPELESS_MS)
+    assert slots.look(running)
+
+
+def test_handlers_that_all_wait_for_other_tasks_are_told_once() -> None:
+    clock = VirtualClock()
+    slots, running = Slots(2, clock), jobs(1, 2)
+
+    def looked() -> list[str]:
+        with structlog.testing.capture_logs() as logs:
+            for _ in range(3):
+                slots.look(running)
+                clock.advance_ms(WAITING_MS)
+        return [entry["event"] for entry in logs]
+
+    assert looked() == [], "they do something"
+    running[0].context.waits = 1
+    assert looked() == [], "one of them does"
+    running[1].context.waits = 2
+    assert looked() == ["all slots are held by handlers that wait for other tasks"]
+
+
+@pytest.mark.parametrize("runtime", [None, "trio", "asyncio"])
+def test_a_handler_that_waits_says_so(runtime: Any) -> None:
+    app, seen = App(), []
+
+    @app.task(name="leaf")
+    def leaf() -> int:
+        seen.append(waits[0].waits)
+        return 1
+
+    waits: list[Any] = []
+    later = leaf.options(delay=1)  # when it is waited for
+
+    if runtime is None:
+
+        @app.task(name="root")
+        def root() -> int:
+            waits.append(current())
+            return later.submit().result(timeout=5) + later.task().then(leaf.task()).submit().result(timeout=5)
+
+    else:
+
+        @app.task(name="root", runtime=runtime)
+        async def root() -> int:
+            waits.append(current())
+            [handle] = [handle async for handle in as_completed([await later.asubmit()])]
+            return await handle.aresult() + await (await later.task().then(leaf.task()).asubmit()).aresult(timeout=5)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert root.submit().result(timeout=60) == 2
+    assert seen == [1, 1, 1]
+    assert waits[0].waits == 0

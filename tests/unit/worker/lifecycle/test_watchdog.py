@@ -1,0 +1,93 @@
+"""Loops that do not turn, and whose handler it is."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import structlog
+import trio
+
+from tests.unit.worker.jobs import a_context
+from tq.sim.clock import VirtualClock
+from tq.worker.context import Context
+from tq.worker.executors.invoke import acall
+from tq.worker.handlers import Handler
+from tq.worker.lifecycle.watchdog import HELD_MS, LOST_MS, Loop, Watch, held_by
+
+
+class Rig:
+    def __init__(self) -> None:
+        self.clock = VirtualClock()
+        self.posted: list[Callable[[], None]] = []
+        self.is_busy = True
+        self.calls: list[str] = []
+        self.watch = Watch(
+            self.clock,
+            lambda: self.is_busy,
+            lambda: self.calls.append("drain"),
+            lambda: self.calls.append("end"),
+        )
+        self.watch.loops.append(Loop("trio", threading.get_ident(), self.posted.append))
+
+    def turn(self) -> None:
+        while self.posted:
+            self.posted.pop()()
+
+    def after(self, ms: int) -> bool:
+        self.clock.advance_ms(ms)
+        return self.watch.look()
+
+
+def test_a_loop_that_is_held_is_said_once_and_when_it_goes_on() -> None:
+    rig = Rig()
+    with structlog.testing.capture_logs() as logs:
+        for _ in range(3):
+            rig.after(HELD_MS * 10)
+            rig.turn()
+        assert logs == []
+        for _ in range(5):
+            rig.after(HELD_MS)
+        assert [entry["event"] for entry in logs] == ["a handler holds the event loop: nothing else runs there"]
+        rig.turn()
+        rig.after(1)
+        assert logs[-1]["event"] == "the event loop goes on"
+
+
+def test_a_loop_without_coroutines_is_left_asleep() -> None:
+    rig = Rig()
+    rig.is_busy = False
+    rig.after(HELD_MS)
+    assert rig.posted == []
+
+
+def test_the_end_of_a_drain_ends_what_does_not_turn_and_nothing_else() -> None:
+    rig = Rig()
+    rig.watch.drain(2_000)
+    rig.watch.stop()
+    rig.watch.run()
+    assert rig.calls == ["drain"]
+    assert not rig.after(1_999)
+    assert not rig.after(LOST_MS - 1)
+    rig.turn()
+    assert not rig.after(LOST_MS), "it turns: the worker ends by itself"
+    assert rig.after(LOST_MS)
+    assert rig.calls == ["drain", "end"]
+
+
+def test_it_finds_the_task_and_the_line_that_hold_a_thread() -> None:
+    found: list[dict[str, Any]] = []
+
+    async def blocks(payload: bytes, ctx: Context) -> None:
+        looker = threading.Thread(target=lambda: found.append(held_by(ident)))
+        looker.start()
+        looker.join()
+
+    ident = threading.get_ident()
+    trio.run(acall, Handler("shop.t", blocks, "async", ""), b"", a_context(7, "shop.t"), trio.Cancelled)
+    (said,) = found
+    assert (said["type"], said["id"]) == ("shop.t", a_context(7).id)
+    assert "test_watch.py" in said["at"]
+    assert " in blocks: looker." in said["at"]
+    assert "await" in said["hint"]

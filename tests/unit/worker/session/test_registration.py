@@ -1,0 +1,54 @@
+"""What no broker can take is refused before the worker connects."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+import pytest
+
+from tq.errors import ConfigError
+from tq.protocol import messages as m
+from tq.protocol.codec import decode, encode
+from tq.worker.core import Settings
+from tq.worker.handlers import Handlers
+from tq.worker.session.registration import fitting
+
+GOOD = Settings("w", ["default"], 4, 1_000, {"host": "caf\udce9", "pid": 1})
+
+
+def test_what_fits_can_be_sent() -> None:
+    settings = fitting(GOOD, ["t"])
+    message = m.RegisterWorker(1, bytes(16), settings.name, ["t"], settings.queues, settings.info)
+    frame = encode(message)
+    assert decode(frame[4], frame[5:]) == message
+    assert settings.info == {"host": "caf?", "pid": 1}
+
+
+@pytest.mark.parametrize(
+    ("change", "types", "words"),
+    [
+        ({"name": ""}, ["t"], "the name of the worker has 0 characters"),
+        ({"name": "n" * 129}, ["t"], "has 129 characters: it must have 1 to 128"),
+        ({"name": "\udce9"}, ["t"], "write it in UTF-8"),
+        ({"name": "a\nb"}, ["t"], "the name of the worker cannot be used: no control characters"),
+        ({"queues": ["q" * 129]}, ["t"], "queue 'qqq"),
+        (
+            {"queues": [f"q{n}" for n in range(101)]},
+            ["t"],
+            "a worker takes 100; name those that this worker shall serve",
+        ),
+        ({"concurrency": 0}, ["t"], "concurrency is 0"),
+        ({}, [f"t{n}" for n in range(1_001)], "a worker takes 1,000; split the module"),
+        ({}, ["\ud800"], "task type '.ud800' holds what is no character"),
+    ],
+)
+def test_what_does_not_is_named_with_a_way_out(change: dict[str, Any], types: list[str], words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        fitting(attrs.evolve(GOOD, **change), types)
+
+
+@pytest.mark.parametrize("content_type", ["x" * 129, "\ud800", None])
+def test_a_content_type_is_judged_where_it_is_declared(content_type: Any) -> None:
+    with pytest.raises(ConfigError, match=r"content_type=.*at most 128 characters"):
+        Handlers().register("t", lambda payload, ctx: None, content_type=content_type)

@@ -1,0 +1,116 @@
+"""Load the example modules in docs/workers.md and docs/worker-reference.md, and run their tasks."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import sys
+import types
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from tests.unit.worker.jobs import a_context
+from tq.model.enums import COMPLETE
+from tq.testing import inline, memory_broker
+from tq.worker.executors.invoke import call
+from tq.worker.handlers import Loaded, load
+from tq.worker.middleware import check
+from tq.worker.resources import make, plan
+
+DOCS = Path(__file__).parents[3] / "docs"
+PAGES = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("workers.md", "worker-reference.md"))
+MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGES, re.MULTILINE | re.DOTALL))
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "modules", dict(sys.modules))
+    return tmp_path
+
+
+def loaded(folder: Path, name: str) -> Loaded:
+    (folder / f"{name}.py").write_text(MODULES[name])
+    found = load(name)
+    check(found.middleware, found.handlers)
+    plan(found.handlers, found.resources)
+    return found
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_each_module_can_be_run_by_a_worker(name: str, folder: Path) -> None:
+    assert loaded(folder, name).handlers.types
+
+
+def test_the_modules_are_there() -> None:
+    assert set(MODULES) == {"mail", "reports", "imports", "shop", "traced", "raw"}
+
+
+def test_basic_tasks_return_their_results(folder: Path) -> None:
+    loaded(folder, "mail")
+    loaded(folder, "reports")
+    mail, reports = sys.modules["mail"], sys.modules["reports"]
+    with inline(mail.app):
+        assert mail.send.submit("ana").result() == "sent to ana"
+    with inline(reports.app):
+        assert reports.sum_squares.submit(4).result() == 14
+        assert reports.pause.submit(60).result() is None
+
+
+def test_raw_handler_returns_bytes(folder: Path) -> None:
+    handler = loaded(folder, "raw").handlers.get("upper")
+    assert handler is not None
+    assert call(handler, b"in", a_context()) == (COMPLETE, [handler.content_type, b"IN"])
+
+
+def test_import_resumes_from_its_checkpoint(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    loaded(folder, "imports")
+    module = sys.modules["imports"]
+    written: list[str] = []
+
+    def write(_label: str, row: str) -> None:
+        written.append(row)
+        if len(written) == 1_001:
+            raise ConnectionError
+
+    monkeypatch.setattr(module, "print", write, raising=False)
+    rows = [str(number) for number in range(1_002)]
+    with inline(module.app):
+        module.import_rows.submit(rows).result()
+    assert written == rows[:1_001] + rows[1_000:]
+
+
+def test_database_is_injected_and_closed(folder: Path) -> None:
+    found = loaded(folder, "shop")
+    shop = sys.modules["shop"]
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.execute("create table orders (id)")
+    with inline(shop.app):
+        assert shop.count_orders.submit().result() == 0
+    with ExitStack() as stack:
+        values = make(["db"], found.resources, stack)
+    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+        values["db"].execute("select 1")
+
+
+def test_middleware_times_and_snoozes_tasks(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    loaded(folder, "traced")
+    module = sys.modules["traced"]
+    now = types.SimpleNamespace(tm_hour=12)
+    monkeypatch.setattr(module, "time", types.SimpleNamespace(localtime=lambda: now, monotonic=lambda: 0.0))
+    with memory_broker() as broker:
+        broker.run(module.app)
+        assert module.report.submit().result() == "done"
+        assert f"{module.report.name} 0.0" in capsys.readouterr().out.splitlines()  # the broker may log there too
+        handle = module.report.options(headers={"when": "night"}).submit()
+        broker.run_until_idle()
+        now.tm_hour = 23
+        broker.advance(590)
+        assert handle.status().state == "scheduled"
+        broker.advance(20)
+        assert handle.status().state == "completed"

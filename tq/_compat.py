@@ -1,0 +1,89 @@
+"""Import paths of earlier releases, which keep working after their modules have moved.
+
+``_old_paths.txt`` maps each old module path to the current one. Python consults ``OldPathFinder`` only after its own
+finders have failed, so imports of current paths cost nothing, and the file is read only when it is needed.
+
+Only the module is aliased. Private names inside it may have changed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from collections.abc import Sequence
+from functools import cache
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+PERMANENT: Final = (
+    # The documentation of a release named these modules.
+    "tq.client.key_verbs",
+    "tq.client.step_verbs",
+    "tq.client.streams",
+    "tq.words",
+    # Installed entry points name modules of this package, and a stale entry point breaks `import celery`.
+    "tq.contrib.under_celery",
+    # Step records, task errors and pickles contain the paths of classes in these modules.
+    "tq.app.running",
+    "tq.app.steps.call",
+    "tq.client.cron_verbs",
+    "tq.client.group_verbs",
+    "tq.worker.steps.writing",
+)
+"""Old modules and packages that can be imported without a deprecation warning."""
+
+
+@cache
+def old_paths() -> dict[str, str]:
+    """Return the current path of every module and package that has moved, by its old path."""
+    with open(os.path.join(os.path.dirname(__file__), "_old_paths.txt"), encoding="utf-8") as file:
+        return dict(line.split() for line in file if not line.startswith("#"))
+
+
+def current_path(path: str) -> str:
+    """Translate a module path that any release may have stored."""
+    return old_paths().get(path, path) if path.startswith("tq.") else path
+
+
+def is_permanent(path: str) -> bool:
+    return any(f"{path}.".startswith(f"{prefix}.") for prefix in PERMANENT)
+
+
+def is_old_package(path: str) -> bool:
+    return any(old.startswith(f"{path}.") for old in old_paths())
+
+
+class OldPathFinder:
+    """An import finder and loader that resolves old paths to the current modules."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if current_path(name) == name:
+            return None
+        # This class does not derive from importlib.abc.Loader, because that module takes 20 ms to import.
+        return ModuleSpec(name, self, is_package=is_old_package(name))  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create a default module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        old = module.__name__
+        if is_old_package(old):
+            # The package stays an empty placeholder. If it were the current package, Python would find the modules in
+            # that directory and execute them a second time under their old names.
+            vars(module)["__getattr__"] = lambda name: _package_attribute(old, name)
+            return
+        if not is_permanent(old):
+            warnings.warn(f"{old} has moved: import {current_path(old)}", DeprecationWarning, stacklevel=2)
+        sys.modules[old] = import_module(current_path(old))
+
+
+def _package_attribute(package: str, name: str) -> Any:
+    if name.startswith("__") or f"{package}.{name}" in old_paths():
+        # On this error, `from package import name` imports the submodule through the finder.
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return getattr(import_module(current_path(package)), name)

@@ -1,0 +1,77 @@
+"""The function that runs here: whether it may submit and wait, and what becomes of it before it does so."""
+
+from __future__ import annotations
+
+import math
+import sys
+from typing import Any, Final
+
+from tq import limits
+from tq.app.durable.effects import FOREVER, TURN, Acts
+from tq.app.durable.step_call import Operation
+from tq.client.validation import to_ms
+from tq.errors import InvalidState
+from tq.util.event_loop import loop_here
+from tq.worker.context import CURRENT, Context
+from tq.worker.durable.branches import STEP
+
+LOOK_MS: Final = 1_000  # between two looks at whether the function may be put aside
+
+
+def context_here() -> Context | None:
+    """Of the function that runs here, if it is not in a step, which does all again or nothing."""
+    return None if STEP.get() is not None else CURRENT.get(None)
+
+
+def waiting_context(what: str) -> Context | None:
+    """None: no handler runs here. Raises InvalidState."""
+    context = CURRENT.get(None)
+    if STEP.get() is not None and context is not None and context.channel is not None:
+        raise InvalidState(f"{what} within a step: a step runs to its end; wait in the function that calls it")
+    return None if context is None or context.channel is None else context
+
+
+def goes_on(one: Operation) -> Acts[None]:
+    """To this operation. What it has seen of those before is remembered, unless that is about to end it."""
+    if one.has_seen():
+        yield TURN
+        one.remember_seen()
+
+
+def passing(one: Operation) -> Acts[Any]:
+    """What has ended in an earlier run ends so again."""
+    if one.was_cut:
+        yield FOREVER
+    for _ in one.turns():
+        yield TURN
+    return one.again()
+
+
+def timeout_ms(timeout: float | None) -> int | None:
+    """Raises InvalidRequest."""
+    return None if timeout is None else min(to_ms("timeout", timeout), limits.DURATION_MS_MAX)
+
+
+def has_timeout() -> bool:
+    """Something of the event loop cuts this wait off at a time, which would begin anew with each run."""
+    loop = loop_here()
+    if loop is None:
+        return False
+    scopes: Any = sys.modules.get("trio" if loop == "trio" else "anyio")
+    if scopes is not None and scopes.current_effective_deadline() < math.inf:
+        return True
+    return loop == "asyncio" and _has_timeout_of_asyncio()
+
+
+def _has_timeout_of_asyncio() -> bool:
+    asyncio: Any = sys.modules["asyncio"]
+    timers = getattr(asyncio.get_running_loop(), "_scheduled", ())
+    return any(_cuts_off(asyncio, timer) for timer in timers if not timer.cancelled())
+
+
+def _cuts_off(asyncio: Any, timer: Any) -> bool:
+    """It is a time-out, and of this function, which shares the loop with others; not of a step, which keeps its own."""
+    call, variables = getattr(timer, "_callback", None), getattr(timer, "_context", {})
+    is_of_wait = getattr(call, "__name__", "") == "_release_waiter"  # of asyncio.wait, and wait_for of Python 3.11
+    is_timeout = is_of_wait or isinstance(getattr(call, "__self__", None), asyncio.Timeout)
+    return is_timeout and variables.get(CURRENT) is CURRENT.get() and variables.get(STEP) is None

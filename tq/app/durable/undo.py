@@ -1,0 +1,43 @@
+"""What an undo may know of the step that it undoes, which another task remembers."""
+
+from __future__ import annotations
+
+from tq.app.effects import Request, Requests
+from tq.client.operations.steps import StepInfo
+from tq.errors import NotFound
+from tq.model.enums import AGAIN_HEADER, STEP_HEADER
+from tq.worker.context import Context
+
+
+def is_undo(context: Context) -> bool:
+    return context.inputs is not None and STEP_HEADER in context.headers
+
+
+def finding(context: Context) -> Requests[list[StepInfo]]:
+    """The step, if it has returned. context: of its undo."""
+    assert context.inputs is not None
+    id, cursor, key = context.inputs.rows[0][1], None, None
+    undos = yield from _runs(context)
+    while True:
+        page = yield Request("steps", id, cursor=cursor)
+        for step in page.steps:
+            if step.undo in undos:
+                key = step.key
+            if step.key == key and step.result is not None:  # on a later page, perhaps
+                return [step]
+        if page.cursor is None:
+            return []
+        cursor = page.cursor
+
+
+def _runs(context: Context) -> Requests[set[str]]:
+    """Ids of this undo, and of those that it runs again: the first one is the step's."""
+    ids, before = {context.id}, context.headers.get(AGAIN_HEADER)
+    while before is not None and before not in ids:
+        ids.add(before)
+        try:
+            task = yield Request("get", before)
+        except NotFound:
+            break
+        before = task.headers.get(AGAIN_HEADER)
+    return ids

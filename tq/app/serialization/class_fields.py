@@ -1,0 +1,110 @@
+"""The types of the fields of a class, whatever way they were written: quoted,
+inherited, with the parameters of a generic."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+import typing
+from types import ModuleType
+from typing import Any, Final, get_args, get_origin
+
+from tq.app.serialization.annotations import annotations_of
+from tq.app.serialization.json_values import Unfit
+
+Variables = dict[Any, Any]
+"""TypeVar -> what stands for it."""
+
+
+class Unknown(Unfit):
+    """A hint names what is not there, or not yet."""
+
+
+class Names:
+    """Stands in ``Annotated``, beside a type that names itself
+    (``Json = list["Json"] | str``): where its names are found."""
+
+    def __init__(self, found: dict[str, Any]) -> None:
+        self.found = found
+
+
+def evaluated(annotation: Any, names: dict[str, Any]) -> Any:
+    """As a type, with all that is quoted. Raises NameError, and what else evaluating it does."""
+    holder = type("Holder", (), {"__annotations__": {"hint": annotation}})
+    return _with_names(typing.get_type_hints(holder, names, names, include_extras=True)["hint"], names)
+
+
+def _with_names(hint: Any, names: dict[str, Any]) -> Any:
+    """``get_type_hints`` leaves a name quoted where it stands in itself."""
+    return typing.Annotated[hint, Names(names)] if "ForwardRef(" in repr(hint) else hint
+
+
+def types_of(hint: Any) -> dict[str, Any]:
+    """Field -> type, of a dataclass, attrs class, TypedDict or NamedTuple. Raises Unknown."""
+    kind = get_origin(hint) or hint
+    try:
+        found = _hints(kind)
+    except NameError as error:
+        why = (
+            f"{kind.__name__} has a field whose type cannot be found ({error}); import it at run time, not only "
+            "under TYPE_CHECKING"
+        )
+        home = sys.modules.get(kind.__module__)
+        is_lost = home is not None and error.name is not None and is_for_checkers(home, error.name)
+        raise (Unfit if is_lost else Unknown)(why) from error
+    module = vars(sys.modules.get(kind.__module__, typing))
+    found = {name: _with_names(type_, module) for name, type_ in found.items()}
+    bound = _bound(hint, {})
+    if not any(bound.values()):
+        return found
+    of_all = {variable: type_ for variables in reversed(bound.values()) for variable, type_ in variables.items()}
+    return {name: with_variables(type_, {**of_all, **bound[_owner(kind, name)]}) for name, type_ in found.items()}
+
+
+def _hints(kind: type) -> dict[str, Any]:
+    try:
+        return typing.get_type_hints(kind, include_extras=True)
+    except NameError:  # a class within a function: it may name itself, and what stands in it
+        names = {**vars(kind), **vars(sys.modules.get(kind.__module__, typing)), kind.__name__: kind}
+        return typing.get_type_hints(kind, localns=names, include_extras=True)
+
+
+def _bound(hint: Any, found: dict[Any, Variables]) -> dict[Any, Variables]:
+    """Of a generic class and each that it inherits from, what its variables stand for."""
+    kind = get_origin(hint) or hint
+    own = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
+    found[kind] = own
+    for base in vars(kind).get("__orig_bases__", getattr(kind, "__bases__", ())):
+        if isinstance(get_origin(base) or base, type) and get_origin(base) is not typing.Generic:
+            _bound(with_variables(base, own), found)
+    return found
+
+
+def _owner(kind: type, name: str) -> Any:
+    """Which class declares the field. A TypedDict keeps no bases: it declares all."""
+    return next((one for one in kind.__mro__ if name in annotations_of(one)), kind)
+
+
+def with_variables(hint: Any, variables: Variables) -> Any:
+    if isinstance(hint, typing.TypeVar):
+        return variables.get(hint, hint)
+    names = getattr(hint, "__parameters__", ())
+    if not names or isinstance(hint, type):
+        return hint
+    return hint[tuple(variables.get(name, name) for name in names)]
+
+
+_FOR_CHECKERS: Final = re.compile(r"^if (?:\w+\.)?TYPE_CHECKING:.*\n(?:[ \t].*\n|[ \t]*\n)+", re.MULTILINE)
+
+
+def is_for_checkers(module: ModuleType, name: str) -> bool:
+    """It stands under ``if TYPE_CHECKING`` and nowhere else, so it will never be there."""
+    try:
+        source = inspect.getsource(module) + "\n"
+    except (OSError, TypeError):  # typed into an interpreter
+        return False
+    word = re.escape(name)
+    bound = rf"^\s*(?:class {word}\b|{word}\s*(?:[=:,]|$)|.*\bimport\b.*\b{word}\b)"
+    is_in_block = any(re.search(rf"\b{word}\b", block) for block in _FOR_CHECKERS.findall(source))
+    return is_in_block and not re.search(bound, _FOR_CHECKERS.sub("", source), re.MULTILINE)

@@ -1,0 +1,130 @@
+"""Connections of strangers, beside which a client with a key works: a process of
+its own that opens them at an even pace.
+
+A connection is held until the broker closes it, so of those that come there are soon as many as the broker bears. They
+cost their sender next to nothing, as an attacker would have it; only who guesses keys has to shake hands.
+"""
+
+from __future__ import annotations
+
+import argparse
+import resource
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from tq.auth import api_keys
+from tq.protocol import messages as m
+from tq.protocol.connection import ClientConnection
+from tq.system import RealRandom
+
+READY: Final = "ready"
+RECEIVE_BYTES: Final = 4_096
+GARBAGE_BYTES: Final = 512
+
+
+class Strangers:
+    """
+    Args:
+        address: of a broker on this machine that speaks TLS.
+    """
+
+    def __init__(self, address: str) -> None:
+        host, _, port = address.rpartition(":")
+        self._place = (host, int(port))
+        self._random = RealRandom()
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._context.check_hostname = False
+        self._context.verify_mode = ssl.CERT_NONE
+        self._first_flight = self._begin_handshake()
+
+    def _begin_handshake(self) -> bytes:
+        """One for all: to make another costs as much as to answer it."""
+        said = ssl.MemoryBIO()
+        try:
+            self._context.wrap_bio(ssl.MemoryBIO(), said).do_handshake()
+        except ssl.SSLWantReadError:
+            pass
+        return said.read()
+
+    async def come(self, kind: str, count: int, seconds: float) -> None:
+        """``count`` of them, spread over ``seconds``; those that are left then are closed, or do
+        not come where this machine is too slow."""
+        visit = KINDS[kind]
+        begun = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for number in range(count):
+                await trio.sleep_until(begun + seconds * number / count)
+                if trio.current_time() > begun + seconds:
+                    break
+                nursery.start_soon(self._visit, visit)
+            await trio.sleep_until(begun + seconds)
+            nursery.cancel_scope.cancel()
+
+    async def _visit(self, visit: Callable[[Strangers, trio.SocketStream], Awaitable[None]]) -> None:
+        try:
+            with trio.socket.socket() as sock:
+                await sock.connect(self._place)
+                await visit(self, trio.SocketStream(sock))
+        except (OSError, ssl.SSLError, trio.BrokenResourceError, trio.ClosedResourceError):
+            pass  # it was thrown out, which is what it came for
+
+    async def say_nothing(self, stream: trio.SocketStream) -> None:
+        await _hear(stream)
+
+    async def stop_halfway(self, stream: trio.SocketStream) -> None:
+        await stream.send_all(self._first_flight)
+        await _hear(stream)
+
+    async def talk_nonsense(self, stream: trio.SocketStream) -> None:
+        await stream.send_all(self._random.bytes(GARBAGE_BYTES))
+        await _hear(stream)
+
+    async def guess_key(self, stream: trio.SocketStream) -> None:
+        inside = trio.SSLStream(stream, self._context, https_compatible=True)
+        hello = m.Hello(
+            1, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, "guest", auth=["key", api_keys.new(self._random).text]
+        )
+        await inside.send_all(ClientConnection().send(hello))
+        await _hear(inside)
+
+
+async def _hear(stream: trio.abc.Stream) -> None:
+    """Until the end."""
+    while await stream.receive_some(RECEIVE_BYTES):
+        pass
+
+
+KINDS: Final = {
+    "silent": Strangers.say_nothing,
+    "half a handshake": Strangers.stop_halfway,
+    "garbage": Strangers.talk_nonsense,
+    "guessed keys": Strangers.guess_key,
+}
+
+
+def raise_descriptors() -> None:
+    """Each connection needs one."""
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    with suppress(OSError, ValueError):  # some systems allow less than they say
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tq.bench.preauth_load")
+    parser.add_argument("kind", choices=KINDS)
+    parser.add_argument("--address", required=True)
+    parser.add_argument("--count", type=int, required=True)
+    parser.add_argument("--seconds", type=float, required=True)
+    options = parser.parse_args()
+    raise_descriptors()
+    strangers = Strangers(options.address)
+    print(READY, flush=True)
+    trio.run(strangers.come, options.kind, options.count, options.seconds)
+
+
+if __name__ == "__main__":
+    main()

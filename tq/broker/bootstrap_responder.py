@@ -1,0 +1,155 @@
+"""The client listener of a node that cannot serve yet: it reports what the node is waiting for.
+
+A node rejects clients before its cluster is formed, or while its peers belong to another one (raft/identity.py). Some
+of these waits end only when an operator acts, so the node answers HELLO and CLUSTER_STATUS with the reason. It rejects
+every other request as retryable and sends GOAWAY, so that a client that knows other nodes moves on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from tq.broker.authn.authentication import ASKS_FOR_KEY, AdminKeys, is_admin, is_spared, no_admin_keys, shown_key
+from tq.broker.core.connection import Connection
+from tq.broker.core.framing import take_requests
+from tq.broker.stats.node_status import BOUNDS, waiting_node, waiting_view
+from tq.config import Config
+from tq.errors import BrokerUnavailable, TqError, Unauthenticated
+from tq.protocol import messages as m
+from tq.system import Clock
+from tq.version import VERSION
+
+NO_CLUSTER = bytes(16)
+RETRY_AFTER_S = 0.5
+
+Ways = Mapping[str, Mapping[str, Any]]
+
+
+class Unformed:
+    """Stands at the listener of clients as long as there is no broker (``listen.Owner``).
+
+    Args:
+        waits_for: nodes that must be heard of before the group is formed.
+        ways: by node, how this one reaches it; see ``Peers.statistics``.
+        admin_keys: what ``auth.admin_key_file`` has now. There is no state yet that would know any other key.
+        revision: see ``tq/revision.py``.
+        is_new: whether it is to be added to a cluster that is there.
+        leader: where clients find who leads that one, if it is known: so commands can be typed here, too.
+        obstacle: why waiting for the other nodes is not enough, and what the operator must do; or None.
+    """
+
+    def __init__(
+        self, config: Config, clock: Clock, waits_for: Callable[[], Sequence[str]], ways: Callable[[], Ways],
+        admin_keys: AdminKeys = no_admin_keys, revision: Callable[[], str | None] = lambda: None,
+        is_new: Callable[[], bool] = lambda: False, leader: Callable[[], str | None] = lambda: None,
+        obstacle: Callable[[], str | None] = lambda: None,
+    ) -> None:  # fmt: skip
+        self.config = config
+        self.connections: dict[Connection, None] = {}
+        self.dirty: dict[Connection, None] = {}
+        self._clock = clock
+        self._started_ms = clock.monotonic_ms()
+        self._waits_for = waits_for
+        self._ways = ways
+        self._admin_keys = admin_keys
+        self._revision = revision
+        self._is_new = is_new
+        self._leader = leader
+        self._obstacle = obstacle
+
+    # ---- for the listener --------------------------------------------------------------------------
+
+    def take_requests(self, connection: Connection, data: bytes) -> bool:
+        return take_requests(self, connection, data)
+
+    def request(self, connection: Connection, message: m.Message) -> None:
+        rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
+        match message:
+            case m.Hello():
+                self._greet(connection, message)
+            case m.Ping():
+                connection.send(m.PingReply(rid, 0))
+            case m.ClusterStatus():
+                connection.send(m.ClusterStatusReply(rid, self.status()))
+            case _:
+                connection.send_error(
+                    rid, BrokerUnavailable(f"nothing was done: {self.why()}", retry_after=RETRY_AFTER_S)
+                )
+                connection.send(m.GoAway("this node does not belong to a cluster yet", self._leader()))
+
+    def flush(self) -> None:
+        while self.dirty:
+            connection = next(iter(self.dirty))
+            del self.dirty[connection]
+            connection.flush()
+
+    def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
+        raise AssertionError("a node that waits grants nothing")
+
+    def connection_refused(self) -> None:
+        """There are as many as it takes."""
+
+    # ---- what it knows -----------------------------------------------------------------------------
+
+    def why(self) -> str:
+        """Return a human-readable description of what this node is waiting for."""
+        me, ways = self.config.node.id, self._ways()
+        if not self._is_new():
+            reasons = [f"{id} ({_reason(ways.get(id, {}))})" for id in self._waits_for()]
+            if (obstacle := self._obstacle()) is not None:
+                return f"{obstacle}. {me} has not heard from {', '.join(reasons)}" if reasons else obstacle
+            if not reasons:
+                return f"{me} is checking that no cluster exists before it forms a new one"
+            return f"{me} waits for {', '.join(reasons)} to form the cluster"
+        if any(way.get("reachable") for way in ways.values()):
+            if self._leader() is not None:
+                return f"{me} waits to be added to the cluster: tq cluster add {me}"
+            return (
+                f"{me} is to be added to a cluster, and has heard of no leader yet: start the nodes of that cluster. To form a "
+                "new one, list 1, 3, 5 or 7 nodes in cluster.peers"
+            )
+        reasons = [f"{id} ({_reason(way)})" for id, way in ways.items()]
+        return f"{me} is to be added to a cluster, and reaches none of its nodes: {', '.join(reasons)}"
+
+    def status(self) -> dict[str, Any]:
+        config = self.config
+        me = waiting_node(
+            config.node.id,
+            config.client_address,
+            self.why(),
+            self._ways(),
+            self._clock.monotonic_ms() - self._started_ms,
+            self._revision(),
+        )
+        return waiting_view(config.cluster.name, me, config.cluster.peers, self._ways())
+
+    def close(self) -> None:
+        """A broker takes over, or the process ends."""
+        for connection in list(self.connections):
+            connection.send(m.GoAway("this node begins to serve", None))
+            connection.flush()
+            connection.close()
+
+    # ---- inside ------------------------------------------------------------------------------------
+
+    def _greet(self, connection: Connection, message: m.Hello) -> None:
+        try:
+            key = shown_key(message.auth)
+            if key is None and self.config.asks_for_keys and not is_spared(self.config, connection):
+                raise Unauthenticated(ASKS_FOR_KEY)
+            if key is not None and not is_admin(key, self._admin_keys()):
+                raise BrokerUnavailable(f"this node cannot check keys yet: {self.why()}", retry_after=RETRY_AFTER_S)
+            connection.welcome(self._hello(message.rid))
+        except TqError as error:
+            connection.send_error(message.rid, error)
+
+    def _hello(self, rid: int) -> m.HelloReply:
+        return m.HelloReply(
+            rid, m.PROTOCOL_VERSION, [], BOUNDS, self.config.retention.tombstone_keep_ms, NO_CLUSTER, self.config.node.id,
+            None, f"tq/{VERSION}", self._clock.wall_ms(),
+        )  # fmt: skip
+
+
+def _reason(way: Mapping[str, Any]) -> str:
+    return str(way.get("refused") or way.get("reason") or "it has not confirmed yet that it belongs to the cluster")

@@ -1,0 +1,1 @@
+"""Request forwarding and other messages between nodes."""

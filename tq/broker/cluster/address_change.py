@@ -1,0 +1,106 @@
+"""A node listens at another address than before: its own configuration says so, and the others learn it.
+
+Theory
+- The node tells each other one that it reaches. That is how it is found again though nobody else knows its address: it
+  dials the others, which have stayed. It goes on when the log has it: one that is behind would not find it.
+- Whoever leads writes it into the log, with the addresses of all: a list with the same voters, the same directories and
+  the same standings (``raft/log/voter_lists.py``). So all have it after any restart, and tell clients and workers.
+- A cluster whose log has no addresses goes by ``cluster.peers``, and once a list has them there is no way back to older
+  versions. Files may differ there, as for one machine with two names. So a node that has not moved says nothing: what
+  its file said last is noted in its data directory. One whose directory was lost may be on another machine, and does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from tq.broker.cluster import notices
+from tq.broker.cluster.notices import Notice
+from tq.broker.core.context import NodeContext
+from tq.config import PeerEntry
+from tq.errors import ProtocolError, StorageFailed, TqError
+from tq.model import cbor
+from tq.raft.log import checksummed_file
+from tq.raft.transport.frames import CHANNEL_STATUS
+
+FILE_NAME: Final = "address"
+UNKNOWN: Final = b""
+SAY_MS: Final = 3_000
+"""It is said again: who was about to start may have missed it."""
+
+
+class Moving:
+    """refusal: why the log may not say yet what older versions of tq cannot read, or None.
+
+    Raises StorageFailed: of its file."""
+
+    def __init__(self, context: NodeContext, refusal: Callable[[], TqError | None]) -> None:
+        self._context = context
+        self._roster = context.routing.roster
+        self._refusal = refusal
+        self._say_ms = 0
+        own = self._roster.own
+        self._own = b"" if own is None else cbor.dumps([own.peer, own.client])
+        self._noted = UNKNOWN if own is None else self._note()
+
+    def greet(self, peer: str) -> None:
+        """It can be reached now."""
+        if self._is_news or self._logged:
+            message = notices.encode(Notice.LISTENS, {"listens": cbor.loads(self._own)})
+            self._context.send(peer, CHANNEL_STATUS, message)
+
+    def received(self, peer: str, message: bytes) -> None:
+        """Raises ProtocolError."""
+        entry = entry_of(peer, message)
+        if self._roster.hear(entry):
+            self._context.log.warning("a node listens elsewhere", peer=peer, address=entry.peer)
+
+    def run_once(self) -> None:
+        """Now and then."""
+        context = self._context
+        if context.clock.monotonic_ms() >= self._say_ms:
+            self._say_ms = context.clock.monotonic_ms() + SAY_MS
+            for peer in sorted(context.routing.reachable):
+                self.greet(peer)
+        is_due = self._roster.has_moved or (self._is_news and self._noted != UNKNOWN)
+        if context.node.is_leader and is_due and (self._roster.is_logged or self._refusal() is None):
+            with suppress(TqError):  # another change is under way
+                where = {entry.id: (entry.peer, entry.client) for entry in self._roster.nodes}
+                _, index = context.node.move_members(where)
+                context.log.warning("writes down where the nodes listen", index=index)
+                context.wake()
+
+    @property
+    def _logged(self) -> bool:
+        """The log says where this node listens, or did."""
+        return self._roster.own is not None and bool(self._roster.logged(self._roster.own.id))
+
+    @property
+    def _is_news(self) -> bool:
+        """This node has moved, and the log says nothing of it."""
+        return self._own != self._noted and not self._logged
+
+    def _note(self) -> bytes:
+        """What the file has. If there is none, this node was there before there were such files, or is new."""
+        disk, is_new = self._context.disk, not self._context.node.voting.voters
+        try:
+            noted = checksummed_file.read(disk, FILE_NAME)
+            if noted is None:
+                noted = UNKNOWN if is_new else self._own
+                checksummed_file.replace(disk, FILE_NAME, noted)
+        except OSError as error:
+            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        return noted
+
+
+def entry_of(peer: str, message: bytes) -> PeerEntry:
+    """Where it says that it listens. Raises ProtocolError."""
+    try:
+        match notices.decode(message):
+            case {"listens": [str(address), str(client), *_]}:
+                return PeerEntry(peer, address, client)
+    except ValueError as error:
+        raise ProtocolError(f"{peer} says where it listens: {error}") from error
+    raise ProtocolError(f"{peer} does not say where it listens")

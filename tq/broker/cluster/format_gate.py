@@ -1,0 +1,127 @@
+"""Which formats of log entries the leader may write: those that every voter reads.
+
+Theory. A node stops at an entry whose format it does not know (``tq.statemachine.format_version``). So the first
+command of a new format waits until each voter has said that it knows it; until then whoever sends it is refused, and
+told which nodes to upgrade. What a node knows stands in the status that nodes tell each other anyway. One that says
+nothing of formats there is of a version from before they were told, and knows FORMAT_OF_SILENT.
+
+Rules
+- What a node said counts until there is another connection to it: it may have been restarted with an older version.
+  While it is away its last word counts, so that a cluster which lost a node can use what is new.
+- Once the state has entries of a format, that format is open for good: a node that does not know it could
+  not follow any more, whatever is refused.
+
+Rejected: a vote of the log for the format of all nodes (nobody could go back to the old version from then on, although
+nothing new is used); to forget what a node said when it goes away (each restart would refuse what is new for a moment).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from tq.broker.cluster.status_fanout import Ask
+from tq.errors import BrokerUnavailable, TqError, Unsupported
+from tq.model.enums import listed
+from tq.statemachine import format_version
+
+FORMAT_OF_SILENT: Final = 2
+KEY: Final = "formats"
+"""In the status: [oldest, newest]."""
+
+
+def _nobody(_id: str) -> bool:
+    return False
+
+
+class Formats:
+    """
+    Args:
+        voters: their ids, and of those that are to vote soon.
+        in_state: the highest format that was applied.
+    """
+
+    def __init__(self, me: str, voters: Callable[[], Collection[str]], in_state: Callable[[], int], ask: Ask) -> None:
+        self.open = FORMAT_OF_SILENT
+        """What needs no more than this may be written without asking; it only rises."""
+        self._voters = voters
+        self._in_state = in_state
+        self._ask = ask
+        self._is_asking = False
+        self._me = me
+        self._newest: dict[str, int] = {}  # the newest format, by node
+        self._reachable: set[str] = set()
+        self._alive: set[str] = set()  # have spoken since they are connected
+
+    def known(self) -> list[int]:
+        """What this node says of itself."""
+        return [format_version.FORMATS[0], format_version.FORMATS[-1]]
+
+    def reported(self, peer: str, known: object) -> None:
+        """What another one says; None: nothing."""
+        match known:
+            case [int(), int(newest)]:
+                self._newest[peer] = newest
+            case _:
+                self._newest[peer] = FORMAT_OF_SILENT
+
+    def knows(self, peer: str, format_: int) -> bool | None:
+        """None: it did not say yet."""
+        newest = self._newest.get(peer)
+        if newest is None:
+            self._question()
+            return None
+        return newest >= format_
+
+    def connected(self, peer: str, is_reachable: bool) -> None:
+        """There is another connection to the node, or none any more."""
+        if not is_reachable:
+            self._reachable.discard(peer)
+            return
+        self._reachable.add(peer)
+        self._newest.pop(peer, None)
+        self._alive.discard(peer)
+        self._question()
+
+    def speaks(self, peer: str) -> None:
+        """Something came of it. A node that had just started may not have heard the first question."""
+        if peer not in self._newest and peer not in self._alive:
+            self._alive.add(peer)
+            self._ask(self._asked)
+
+    def refusal(self, format_: int, is_given_up: Callable[[str], bool] = _nobody) -> TqError | None:
+        """Why no entry of this format may be written now. is_given_up: whether a node that cannot read it may stop."""
+        if format_ > self.open:
+            self.open = max(self.open, self._in_state())
+        if format_ <= self.open:
+            return None
+        others = sorted(id for id in self._voters() if id != self._me and not is_given_up(id))
+        old = [peer for peer in others if self._newest.get(peer, format_) < format_]
+        if old:
+            return Unsupported(
+                f"this needs a newer version of tq on all nodes of the cluster; nothing was done: upgrade {listed(old)} first",
+                detail={"nodes": old},
+            )
+        unknown = [peer for peer in others if peer not in self._newest]
+        away = [peer for peer in unknown if peer not in self._reachable]
+        if away:
+            return Unsupported(
+                "this feature is used for the first time, so all nodes must be running to confirm that their "
+                f"version supports it; nothing was done: start {listed(away)}, which cannot be reached",
+                detail={"nodes": away},
+            )
+        if unknown:
+            self._question()
+            return BrokerUnavailable(
+                f"{listed(unknown)} has not reported its version yet; nothing was done, try again in a moment",
+                retry_after=0.1,
+            )
+        return None
+
+    def _question(self) -> None:
+        if not self._is_asking:
+            self._is_asking = True
+            self._ask(self._asked)
+
+    def _asked(self, _answers: object) -> None:
+        self._is_asking = False

@@ -1,0 +1,1 @@
+"""Building blocks for all broker layers: connections, request context and timers."""

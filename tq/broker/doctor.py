@@ -1,0 +1,211 @@
+"""What can be said of one node without its broker: disk, log, limits, certificates. All is left as it was.
+
+A broker may run meanwhile. Then the log is read as far as it is written to no more, and the store,
+which has no checksums, is not looked at.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Iterator
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.broker.cluster_member import ELECTION_MS
+from tq.broker.run import STORE_DIRECTORY
+from tq.broker.server.certificates import DAY_S, Certificates
+from tq.broker.server.connection_limits import shares
+from tq.config import Config
+from tq.errors import ConfigError
+from tq.raft.log.damage_messages import REBUILD, others_text
+from tq.raft.log.records import BadHeader, scan_segment, synced_behind
+from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
+from tq.raft.log.segments import SEGMENT_SUFFIX
+from tq.raft.membership import bootstrap
+from tq.store.lmdb_file import structure_problem
+from tq.system import LOCK_NAME, Clock, RealDisk
+
+SYNCS: Final = 100
+SYNC_FILE: Final = "checkup.tmp"
+SYNC_BYTES: Final = 4 * limits.KIB
+DAMAGE: Final = f"check the disk first. On a single node, restore a backup. In a cluster: {REBUILD}"
+
+
+@attrs.frozen
+class Finding:
+    """about: one word. text: what was found and, if it is wrong, what to do."""
+
+    about: str
+    text: str
+    is_wrong: bool = False
+
+
+def look(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
+    """One after the other; the slow ones last. is_deep: read the store, too."""
+    yield _descriptors(config)
+    yield from _certificates(config, clock)
+    folder = config.node.data_dir
+    if not os.path.isdir(folder):
+        yield Finding("disk", f"{folder} does not exist yet: the first start creates it")
+        return
+    disk = RealDisk(folder, may_be_remote=True)
+    yield from _owner(disk, config)
+    yield _file_system(disk)
+    yield _room(disk, config)
+    yield _syncs(disk, config, clock)
+    is_free = _lock(disk)
+    try:
+        yield _log(disk, is_whole=is_free)
+        if is_deep and disk.exists(STORE_DIRECTORY):
+            yield _store(disk, is_free=is_free)
+    finally:
+        disk.unlock()
+
+
+# ---- limits and files --------------------------------------------------------------------------------------
+
+
+def _descriptors(config: Config) -> Finding:
+    descriptors, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
+    if descriptors == resource.RLIM_INFINITY:
+        return Finding("descriptors", "no limit")
+    try:
+        found = shares(descriptors, wanted, max(0, len(config.cluster.peers) - 1)).clients
+    except ConfigError as error:
+        return Finding("descriptors", error.message, is_wrong=True)
+    text = f"{descriptors} open files allowed, enough for {found} of {wanted} connections"
+    return Finding(
+        "descriptors",
+        text if found == wanted else f"{text}: raise ulimit -Hn, or LimitNOFILE= of the service",
+        found < wanted,
+    )
+
+
+def _certificates(config: Config, clock: Clock) -> Iterator[Finding]:
+    certificates = Certificates(config, None, None, clock)
+    if not certificates.ends_s:
+        return
+    for warning in (warnings := certificates.warnings()):
+        yield Finding("certificates", warning, is_wrong=True)
+    if not warnings:
+        left_s = min(certificates.ends_s.values()) - clock.wall_ms() / 1000
+        yield Finding("certificates", f"the first one expires in {left_s / DAY_S:.0f} days")
+
+
+# ---- the disk ----------------------------------------------------------------------------------------------
+
+
+def _owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
+    try:
+        record = bootstrap.peek(disk)
+    except OSError:
+        return  # what follows says it
+    if record is not None and record.node_id != config.node.id:
+        yield Finding("data", others_text(config.node.id, record.node_id), is_wrong=True)
+
+
+def _file_system(disk: RealDisk) -> Finding:
+    if disk.is_remote:
+        text = (
+            f"{disk.file_system} is a network file system: accepted tasks may be lost. Move {disk.root} to a local disk"
+        )
+        return Finding("file system", text, is_wrong=True)
+    if disk.file_system == "tmpfs":
+        text = f"{disk.root} is in memory and is lost when the machine restarts: move it to a disk"
+        return Finding("file system", text, is_wrong=True)
+    return Finding("file system", disk.file_system or "of unknown type")
+
+
+def _room(disk: RealDisk, config: Config) -> Finding:
+    free, least = disk.free_bytes(), config.limits.disk_free_min_bytes
+    text = f"{free / limits.MIB:,.0f} MiB are free"
+    if free >= least:
+        return Finding("disk", text)
+    text += f", and below {least / limits.MIB:,.0f} MiB no tasks are taken: make room, or run tq purge"
+    return Finding("disk", text, is_wrong=True)
+
+
+def _syncs(disk: RealDisk, config: Config, clock: Clock) -> Finding:
+    """As the log does them."""
+    if disk.exists(SYNC_FILE):
+        disk.remove(SYNC_FILE)
+    took_ms = []
+    try:
+        file = disk.open(SYNC_FILE, create=True)
+        try:
+            for _ in range(SYNCS):
+                began_s = clock.monotonic_s()
+                file.append(bytes(SYNC_BYTES))
+                file.sync()
+                took_ms.append((clock.monotonic_s() - began_s) * 1000)
+        finally:
+            file.close()
+            disk.remove(SYNC_FILE)
+    except OSError as error:
+        return Finding("syncs", f"{disk.root} cannot be written: {error.strerror}", is_wrong=True)
+    took_ms.sort()
+    slow_ms, election_ms = took_ms[-2], ELECTION_MS[config.cluster.profile][0]
+    text = f"{took_ms[SYNCS // 2]:.1f} ms each, the slow ones {slow_ms:.0f} ms"
+    if slow_ms * 10 <= election_ms:
+        return Finding("syncs", text)
+    text += (
+        f", which is too slow for elections of {election_ms} ms: use a faster disk, and check what else writes to it"
+    )
+    return Finding("syncs", text, is_wrong=True)
+
+
+# ---- damage ------------------------------------------------------------------------------------------------
+
+
+def _lock(disk: RealDisk) -> bool:
+    """Whether no broker runs there; if so, none can start now."""
+    if not disk.exists(LOCK_NAME):
+        return True  # made here, it might be another user's than the broker's
+    try:
+        disk.lock()
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _log(disk: RealDisk, *, is_whole: bool) -> Finding:
+    """is_whole: nobody writes to the last file now."""
+    names = [name for name in disk.list(JOURNAL_DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
+    size, last = 0, ""
+    for name in names:
+        path, is_last = f"{JOURNAL_DIRECTORY}/{name}", name == names[-1]
+        try:
+            file = disk.open(path)
+        except FileNotFoundError:
+            continue  # the broker has cut it off meanwhile
+        try:
+            scan = scan_segment(file)
+            size += scan.end
+            last = f"; the last entry is {scan.last_index} of term {scan.last_term}"
+            is_torn = scan.end < scan.size and (
+                not is_last or (is_whole and scan.last_index < synced_behind(file, scan))
+            )
+        except BadHeader:
+            is_torn = True
+        except OSError as error:
+            return Finding("log", f"{path} cannot be read ({error.strerror}): {DAMAGE}", is_wrong=True)
+        finally:
+            file.close()
+        if is_torn:
+            return Finding("log", f"{path} is damaged: {DAMAGE}", is_wrong=True)
+    return Finding("log", f"{size / limits.MIB:,.0f} MiB, and all checksums match{last}")
+
+
+def _store(disk: RealDisk, *, is_free: bool) -> Finding:
+    if not is_free:
+        return Finding(
+            "store",
+            "not checked, because a broker is using it: stop the broker first, or run tq backup and check the backup",
+        )
+    problem = structure_problem(disk.real_path(STORE_DIRECTORY))
+    if problem is not None:
+        return Finding("store", f"{disk.root}/{STORE_DIRECTORY} is damaged ({problem}): {DAMAGE}", is_wrong=True)
+    return Finding("store", "its structure is intact")

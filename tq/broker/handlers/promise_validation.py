@@ -1,0 +1,60 @@
+"""Whether an answer is of the type that was asked for. The first one counts, so a slip would be for good: the function
+that asked would fail with it at each attempt.
+
+The question has its type with it, as JSON Schema. Looked at is the kind of the whole, and which members it must have.
+Who reads the answer has the last word.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from tq import limits
+from tq.errors import InvalidRequest
+from tq.model.enums import ANSWER_HEADER
+from tq.model.task_spec import JSON, parse
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+LOOKED_AT_BYTES_MAX: Final = 64 * limits.KIB
+KINDS: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
+    "boolean": ((bool,), "true or false"),
+    "integer": ((int, bool), "a whole number"),
+    "number": ((int, float, bool), "a number"),
+    "string": ((str,), "a text, in quotes"),
+    "array": ((list,), "a list"),
+    "object": ((dict,), "an object"),
+}
+
+
+def check_answer(txn: ReadTxn, id: bytes, content_type: str, data: bytes) -> None:
+    """Raises InvalidRequest."""
+    raw = txn.get(Table.SPECS, id)
+    if raw is None or content_type != JSON or len(data) > LOOKED_AT_BYTES_MAX:
+        return
+    schema = dict(parse(raw).headers).get(ANSWER_HEADER)
+    if schema is None:
+        return
+    try:
+        value = json.loads(data)
+        bound = bound_of(json.loads(schema), value)
+    except (ValueError, RecursionError):
+        return
+    if bound is not None:
+        raise InvalidRequest.of("the answer", value, f"must be {bound}")
+
+
+def bound_of(schema: Any, value: Any) -> str | None:
+    """What it must be and is not. schema: somebody has submitted it, so it may be anything."""
+    kind = schema.get("type") if isinstance(schema, dict) else None
+    if not isinstance(kind, str) or kind not in KINDS:
+        return None
+    types, words = KINDS[kind]
+    if type(value) not in types:
+        return words
+    needed = schema.get("required") if kind == "object" else None
+    names = needed if isinstance(needed, list) else []
+    missing = [name for name in names if isinstance(name, str) and name not in value]
+    return f"an object with {', '.join(missing)}" if missing else None

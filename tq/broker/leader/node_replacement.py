@@ -1,0 +1,142 @@
+"""A member comes back with another data directory: the leader's part. docs/backup.md has the operator's,
+raft/voting.py what the log says of it, and why that is safe.
+
+Whoever asks is answered when the entry that admits the directory is committed. All of it may be asked again: for a
+directory that is admitted already, the answer is the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any, Final
+
+from tq import limits
+from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
+from tq.raft.log.voter_lists import Admission
+from tq.raft.node import Node
+
+WAITING_MAX: Final = 100  # to be told
+
+Done = Callable[[dict[str, Any] | TqError], None]
+
+
+class Replacing:
+    """
+    Args:
+        reachable: who can be reached, always as it is now.
+        wake: the node has something to do.
+    """
+
+    def __init__(
+        self, node: Node, node_id: str, cluster_id: bytes, reachable: Collection[str],
+        wake: Callable[[], None], log: Any,
+    ) -> None:  # fmt: skip
+        self._node = node
+        self._node_id = node_id
+        self._cluster_id = cluster_id
+        self._reachable = reachable
+        self._wake = wake
+        self._log = log
+        self._waiting: list[tuple[str, bytes, Done]] = []
+
+    def ask(self, name: object, incarnation: object, done: Done) -> None:
+        """Admit ``incarnation`` for ``name``; None: say whether that could be done now, and do nothing.
+
+        Raises NotLeader, Backpressure, InvalidRequest: nothing was done, and ``done`` is not called.
+        """
+        name = name_of(name)
+        if incarnation is None:
+            self._check(name)
+            done({})
+            return
+        if not isinstance(incarnation, bytes) or len(incarnation) != limits.ID_BYTES:
+            raise InvalidRequest.of("incarnation", incarnation, f"{limits.ID_BYTES} bytes")
+        self.check_room()
+        seat = self._node.voting.admitted.get(name)
+        is_admitted = seat is not None and seat.incarnation == incarnation
+        if not (is_admitted or self.is_asked_for(name, incarnation)):
+            self._check(name)
+            _, index = self._node.replace_voter(name, incarnation)
+            self._log.warning("replaces the data directory of a node", peer=name, index=index)
+        self.wait(name, incarnation, done)
+
+    def is_asked_for(self, name: str, incarnation: bytes) -> bool:
+        return any(waiting[:2] == (name, incarnation) for waiting in self._waiting)
+
+    def wait(self, name: str, incarnation: bytes, done: Done) -> None:
+        """``done`` hears when the log admits that directory."""
+        self._waiting.append((name, incarnation, done))
+        self._wake()
+        self.run_once()
+
+    def check_room(self) -> None:
+        """For one more. Raises Backpressure."""
+        if len(self._waiting) >= WAITING_MAX:
+            raise Backpressure(
+                f"{WAITING_MAX} nodes are already waiting to be admitted; try again later", retry_after=1
+            )
+
+    def run_once(self) -> None:
+        """After each turn: who waits for what is committed now is answered."""
+        if not self._waiting:
+            return
+        node = self._node
+        waiting, self._waiting = self._waiting, []
+        for name, incarnation, done in waiting:
+            seat: Admission | None = node.voting.admitted.get(name)
+            if seat is None or seat.incarnation != incarnation or seat.index > node.committed.index:
+                self._waiting.append((name, incarnation, done))
+            else:
+                members = {id: known.incarnation for id, known in node.voting.admitted.items()}
+                done({"cluster": self._cluster_id, "index": seat.index, "members": members})
+
+    def end(self) -> None:
+        """This node leads no more: what was asked for may have been cut away."""
+        waiting, self._waiting = self._waiting, []
+        for _name, _incarnation, done in waiting:
+            done(NotLeader("this node no longer leads; try again", retry_after=0.1))
+
+    def check_leads(self) -> None:
+        """Raises NotLeader."""
+        if not self._node.is_leader:
+            raise NotLeader("this node does not lead the cluster", retry_after=0.1)
+
+    def _check(self, name: str) -> None:
+        """Raises NotLeader, InvalidRequest: it would do harm, or could not come to its end."""
+        node = self._node
+        self.check_leads()
+        if name == self._node_id:
+            raise InvalidRequest(f"{name} is running and leads the cluster: to rebuild it, stop its broker first")
+        if name not in node.voting.admitted:
+            raise InvalidRequest.of("node", name, f"one of {', '.join(node.voting.members)}")
+        reachable = self._reachable
+        if name in reachable:
+            raise InvalidRequest(
+                f"{name} is running with its present data directory: to rebuild it, stop its broker first"
+            )
+        left = [voter for voter in node.voting.voters if voter != name]
+        self.check_majority(left, f"{name} cannot be rebuilt now", at_least=2)
+
+    def check_majority(self, left: list[str], what: str, *, at_least: int = 1) -> None:
+        """Raises InvalidRequest: those that are left could not go on by themselves."""
+        able = [voter for voter in left if voter == self._node_id or voter in self._reachable]
+        needed = max(len(left) // 2 + 1, at_least)
+        if len(able) < needed:
+            raise InvalidRequest(
+                f"{what}: that needs {needed} of the other nodes, {', '.join(able) or 'none'} "
+                "can be reached; start the nodes that are down, and try again"
+            )
+
+
+def name_of(given: object) -> str:
+    """Raises InvalidRequest: it is none."""
+    if not isinstance(given, str):
+        raise InvalidRequest.of("node", given, "the id of a node")
+    return given
+
+
+def names_of(field: str, given: object) -> list[str]:
+    """Raises InvalidRequest: they are none."""
+    if not isinstance(given, list) or not all(isinstance(name, str) for name in given):
+        raise InvalidRequest.of(field, given, "a list of ids of nodes")
+    return list(dict.fromkeys(given))

@@ -1,0 +1,30 @@
+"""Removes the last log lines of purged tasks, which are stored apart from them
+(``statemachine/views/last_log_lines.py``)."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq import limits
+from tq.broker.core.periodic import Propose
+from tq.errors import Backpressure, NotLeader
+from tq.statemachine import key_values
+from tq.statemachine.commands import Note, NotesChange
+from tq.statemachine.views import last_log_lines
+from tq.store.txn import ReadTxn
+
+ITEM_BYTES: Final = limits.KEY_CHARS_MAX + 16
+
+
+def remove(txn: ReadTxn, ids: list[bytes], propose: Propose) -> None:
+    if not ids or key_values.next_end_ms(txn) is None:
+        return
+    items: list[Any] = [
+        [int(Note.REMOVE), key, None, 0] for id in ids for key in last_log_lines.keys_of_purged(txn, id)
+    ]
+    for start in range(0, len(items), limits.BATCH_TASKS_MAX):
+        batch = items[start : start + limits.BATCH_TASKS_MAX]
+        try:
+            propose(NotesChange(batch), len(batch), len(batch) * ITEM_BYTES, lambda _answer, _index: None)
+        except (Backpressure, NotLeader):
+            return  # The notes still expire.

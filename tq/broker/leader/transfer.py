@@ -1,0 +1,89 @@
+"""Leadership given to another node: when this one stops, when its clock is wrong, or when somebody asks for it."""
+
+from __future__ import annotations
+
+from tq.broker.cluster.clock_skew import ClockState, ClockWatch
+from tq.broker.core.context import NodeContext
+from tq.errors import Backpressure, InvalidRequest
+
+AGAIN_MS = 5_000
+"""Between two tries of a leader that should not lead."""
+
+
+class HandOver:
+    def __init__(self, context: NodeContext, watch: ClockWatch) -> None:
+        self._node = context.node
+        self._me = context.id
+        self._clock = context.clock
+        self._watch = watch
+        self._reachable = context.routing.reachable
+        self._wake = context.wake
+        self._log = context.log
+        self._next_ms = context.clock.monotonic_ms()
+
+    @property
+    def is_under_way(self) -> bool:
+        return self._node.transfer_target is not None
+
+    def begin(self, why: str) -> bool:
+        """To whoever has most, of those that can be reached and whose clock is right. False if there is none, or this
+        node does not lead. Role and leader tell how it ended; it is over after the longest election time-out."""
+        able = self._able()
+        if not self._node.is_leader or not able:
+            return False
+        self._begin(None, able, why)
+        return True
+
+    def ask(self, leader: str | None, to: str | None) -> dict[str, str | None]:
+        """Let another node lead: ``to``, or the fittest. Where another than ``leader`` leads it is
+        done already. Raises as ``begin_to``."""
+        me = self._me
+        if to == me or leader not in (None, me):
+            return {"leader": me, "to": None}
+        return {"leader": me, "to": self.begin_to(to)}
+
+    def begin_to(self, target: str | None) -> str:
+        """Because somebody asks for it: to this node, or to whom ``begin`` would choose. Returns who is to lead.
+
+        Raises:
+            NotLeader: this node does not lead.
+            InvalidRequest: there is no such node, or it should not lead now; the message says why.
+            Backpressure: another one is to lead, which is under way.
+        """
+        node = self._node
+        if (under_way := node.transfer_target) is not None:
+            if target not in (None, under_way):
+                raise Backpressure(f"leadership is being handed over to {under_way}; nothing was done", retry_after=1)
+            return under_way
+        able = self._able()
+        if target is None:
+            if not able:
+                raise InvalidRequest(
+                    "no other node can lead now: none can be reached, or their clocks are wrong; see tq cluster-status"
+                )
+        elif target not in node.voting.voters:
+            others = [voter for voter in node.voting.voters if voter not in (target, node.leader_id)]
+            raise InvalidRequest.of(
+                "to", target, f"one of the other nodes that vote: {', '.join(others) or 'there is none'}"
+            )
+        elif target not in able:
+            why = "its clock is wrong" if target in self._reachable else "it cannot be reached"
+            raise InvalidRequest(f"{target} cannot lead now: {why}; see tq cluster-status")
+        return self._begin(target, able, "somebody asks for it")
+
+    def run_once(self) -> None:
+        """For a leader: one with a wrong clock gives way, if another can lead."""
+        now_ms = self._clock.monotonic_ms()
+        is_wrong = self._watch.state is ClockState.FAR
+        if is_wrong and now_ms >= self._next_ms and not self.is_under_way:
+            self._next_ms = now_ms + AGAIN_MS
+            self.begin("its clock is wrong")
+
+    def _able(self) -> list[str]:
+        return [peer for peer in self._node.voting.peers if peer in self._reachable and not self._watch.is_far(peer)]
+
+    def _begin(self, target: str | None, able: list[str], why: str) -> str:
+        target = self._node.transfer(target, among=able)
+        self._log.info("hands leadership over", to=target, why=why)
+        self._wake()
+        return target

@@ -1,0 +1,246 @@
+"""A state that was backed up, or that a stopped node has, begins another cluster.
+
+Theory
+- What the old cluster decided after the backup is not known here, but its workers may still act on it. So the new log
+  begins behind an index that the old one cannot have reached: microseconds of the wall clock, where an old one has
+  counted entries. A fence follows from the index of its entry, so each new one is above all old ones.
+- Nobody who held a task speaks to this cluster. Their sessions are closed as they would close them themselves, by
+  entries of the log that are applied here, once: tasks go back in line, and nothing is counted.
+- One node is restored; those that form the cluster with it get its state (``raft/membership/bootstrap.py``).
+- The directory is marked before anything is put there, and the mark goes last. A stop in between leaves one that no
+  broker starts on, and that the next restore makes anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager
+
+import attrs
+
+from tq import limits
+from tq.broker.offline import rebuild
+from tq.broker.offline.backup_file import Head, Stream, read_head, read_state
+from tq.broker.offline.stopped_node import Last, stopped
+from tq.errors import ConfigError
+from tq.raft.log import checksummed_file
+from tq.raft.log.recovery import begin_journal
+from tq.raft.membership import bootstrap, rollback_detection
+from tq.raft.membership.bootstrap import ASIDE
+from tq.statemachine.access.keyring import Keyring
+from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.attempts.session_state import load_sessions
+from tq.statemachine.commands import SessionClose
+from tq.store import keys
+from tq.store.lmdb_store import LmdbStore
+from tq.store.store import Store, StoreFull
+from tq.store.tables import Table
+from tq.system import LOCK_NAME, Clock, Disk, Random, RealDisk
+
+STORE_DIRECTORY = "store"
+DIRECTORIES = ("raft", "store", "store.new", "store.next")
+
+
+@attrs.frozen
+class Restored:
+    """tasks: by state. keys: names of those that are good. Of a stopped node, missing: what it lacks, for people; last:
+    up to which entry it has all."""
+
+    head: Head
+    tasks: dict[str, int]
+    keys: list[str]
+    missing: str | None = None
+    last: Last | None = None
+
+
+def begin(disk: Disk, random: Random, node_id: str) -> None:
+    """Mark the directory as being restored. Its ``lost-N`` directories stay.
+
+    Raises:
+        ConfigError: the directory holds data.
+        OSError: the disk failed.
+    """
+    record = bootstrap.peek(disk)
+    is_unadmitted = record is not None and record.joins and not record.is_formed
+    if _is_interrupted(record):
+        _clear(disk)
+    elif (names := _names(disk)) and not (
+        is_unadmitted and set(names) <= {bootstrap.FILE_NAME, rollback_detection.FILE_NAME}
+    ):
+        check_not_restored(disk)
+        raise ConfigError(
+            f"the data directory is not empty ({', '.join(names[:4])}), and a restore does not replace data: stop "
+            "the broker, move the files away, and run this again"
+        )
+    bootstrap.begin_restoring(disk, random, node_id)
+
+
+def check_not_restored(disk: Disk) -> None:
+    """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
+    record = bootstrap.peek(disk)
+    if record is not None and record.is_restored and record.admitted_index:
+        raise ConfigError(
+            "the data directory was already restored, and a restore does not replace data. Nothing was changed. Start "
+            "the brokers to use the restored state. To restore something else, first move the files away"
+        )
+
+
+def renew(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
+    """Make the state that of a new cluster, durably. Returns the index behind which its log begins."""
+    while True:
+        try:
+            return _renew(store, wall_ms, with_keys=with_keys)
+        except StoreFull:
+            store.rollback()
+            store.grow()
+
+
+def restore(
+    disk: RealDisk, clock: Clock, random: Random, node_id: str, stream: Stream, *, with_keys: bool = True
+) -> Restored:
+    """All of it, from a backup to a directory that a broker may be started on. If
+    anything fails the directory is as it was.
+
+    Raises ConfigError, DataDamaged, StorageFailed, Unsupported, OSError.
+    """
+    head = read_head(stream)
+
+    def fill(store: LmdbStore) -> Head:
+        intake = store.intake()
+        for data in read_state(stream, head):
+            intake.write(data)
+        intake.finish(head.index)
+        store.adopt(intake)
+        return head
+
+    return _restore(disk, clock, random, node_id, head, fill, with_keys=with_keys)
+
+
+def restore_node(
+    disk: RealDisk, clock: Clock, random: Random, node_id: str, root: str, *, with_keys: bool = True
+) -> Restored:
+    """As ``restore``, from the data directory ``root`` of a node that does not run."""
+    with stopped(root, clock) as node:
+        done = _restore(disk, clock, random, node_id, node.head, node.fill, with_keys=with_keys)
+        return attrs.evolve(done, missing=node.missing, last=node.last)
+
+
+@contextmanager
+def put_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
+    """Move the node's own data into a ``lost-N`` subdirectory to restore from there, and yield its name.
+
+    If the block fails, the data is moved back. If the process is killed, no broker starts on the directory, and the
+    next call yields the same subdirectory.
+
+    Raises:
+        ConfigError: the directory holds nothing to restore.
+        OSError: the disk failed.
+    """
+    record, names = bootstrap.peek(disk), disk.list()
+    with ExitStack() as undo:
+        if _is_interrupted(record):
+            place = max(filter(ASIDE.fullmatch, names), key=lambda name: (len(name), name), default=None)
+        elif record is not None or STORE_DIRECTORY in names:
+            undo.callback(_take_back, disk, names, checksummed_file.read(disk, bootstrap.FILE_NAME))
+            _, place = rebuild.begin(disk, random, node_id)
+        else:
+            place = None
+        if place is None:
+            raise ConfigError("the data directory has nothing that could be restored. Is its disk mounted?")
+        yield place
+        undo.pop_all()
+
+
+def _take_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -> None:
+    """Undo ``rebuild.begin`` in a directory that held ``names``. The identity comes last, so no broker starts early."""
+    if _is_interrupted(bootstrap.peek(disk)):
+        return  # The partial restore could not be removed, and the next one would delete whatever is moved back.
+    created = [name for name in disk.list() if ASIDE.fullmatch(name) and name not in names]
+    for aside in created:
+        for name in disk.list(aside):
+            if name != bootstrap.FILE_NAME:
+                disk.rename(f"{aside}/{name}", name)
+        disk.sync_directory(aside)
+    disk.sync_directory()
+    _reset_identity(disk, old_identity)
+    for aside in created:
+        for name in disk.list(aside):
+            disk.remove(f"{aside}/{name}")
+        disk.remove(aside)
+
+
+def _is_interrupted(record: bootstrap.Record | None) -> bool:
+    return record is not None and record.is_restored and not record.admitted_index
+
+
+def _clear(disk: Disk) -> None:
+    """Remove what an unfinished restore has written, except for its mark."""
+    for name in _names(disk):
+        if name in DIRECTORIES:
+            for part in disk.list(name):
+                disk.remove(f"{name}/{part}")
+            disk.remove(name)
+    disk.sync_directory()
+
+
+def _abandon(disk: Disk, old_identity: bytes | None) -> None:
+    """Undo a failed restore. The mark stays if its files cannot be removed."""
+    _clear(disk)
+    _reset_identity(disk, old_identity)
+
+
+def _reset_identity(disk: Disk, data: bytes | None) -> None:
+    """Give the identity file its earlier content. None means that the file did not exist."""
+    if data is not None:
+        checksummed_file.replace(disk, bootstrap.FILE_NAME, data)
+    elif disk.exists(bootstrap.FILE_NAME):
+        disk.remove(bootstrap.FILE_NAME)
+        disk.sync_directory()
+
+
+def _restore(
+    disk: RealDisk, clock: Clock, random: Random, node_id: str, head: Head, fill: Callable[[LmdbStore], Head], *, with_keys: bool
+) -> Restored:  # fmt: skip
+    if clock.wall_ms() < head.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
+        raise ConfigError(
+            "the clock of this machine is wrong: it is earlier than the time at which the backup was made. Set the "
+            "clock, and run this again"
+        )
+    with ExitStack() as undo:
+        before = checksummed_file.read(disk, bootstrap.FILE_NAME)
+        begin(disk, random, node_id)
+        undo.callback(_abandon, disk, before)
+        with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+            head = fill(store)
+            index = renew(store, clock.wall_ms(), with_keys=with_keys)
+            tasks, names = Machine(store.txn).tasks, sorted(Keyring(store.txn).living)
+        finish(disk, random, index)
+        undo.pop_all()
+    return Restored(head, tasks, names)
+
+
+def finish(disk: Disk, random: Random, index: int) -> None:
+    """The store is in its place: a broker may start. Raises OSError."""
+    begin_journal(disk, random, index)
+    bootstrap.finish_restoring(disk, index)
+
+
+def _names(disk: Disk) -> list[str]:
+    stays = (LOCK_NAME, rebuild.LOST_AND_FOUND)
+    return [name for name in disk.list() if name not in stays and not ASIDE.fullmatch(name)]
+
+
+def _renew(store: Store, wall_ms: int, *, with_keys: bool) -> int:
+    txn = store.txn
+    if not with_keys:
+        Keyring(txn).forget_all(txn)
+    sessions = sorted(load_sessions(txn))
+    last = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
+    machine = Machine(txn)
+    for index, session in enumerate(sessions, last - len(sessions)):
+        machine.apply(index, encode_entry(wall_ms, [SessionClose(session)]))
+        if store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
+            store.checkpoint(index)
+    txn.delete(Table.META, keys.CLUSTER)
+    store.checkpoint(last)
+    return last

@@ -1,0 +1,1 @@
+"""This node's copy of the state: log application, events, snapshots and backups."""

@@ -1,0 +1,95 @@
+"""How this node learns that it has applied all that was decided before it was asked: it asks the leader, as one of its
+own clients would.
+
+One question is under way at a time. Who comes meanwhile waits for the next one, as its answer may be older than they
+are: so a thousand clients with keys that nobody knows cost the leader no more than one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from tq.broker.core.principal import FILE_ADMIN
+from tq.broker.core.requester import Asker
+from tq.broker.replica.applier import Applier
+from tq.broker.replica.result_waiters import Waits
+from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
+from tq.protocol import messages as m
+
+WAIT_MS: Final = 3_000
+"""To apply what the leader has. Less than a client waits for the answer to HELLO."""
+
+Done = Callable[[TqError | None], None]
+"""Called once; with the reason, if it could not be found out."""
+
+
+class CatchingUp:
+    """An ``Asker``."""
+
+    def __init__(self, applier: Applier, waits: Waits, ask: Callable[[Asker, m.Message], None]) -> None:
+        self.peer = "this node"
+        self.principal = FILE_ADMIN
+        self.is_local = False
+        self.is_relayed = False
+        self.is_closed = False
+        self.out_bytes = 0
+        self.on_close: dict[object, Callable[[], object]] = {}
+        self._applier = applier
+        self._waits = waits
+        self._ask = ask
+        self._rid = 0
+        self._asked: list[Done] = []
+        self._waiting: list[Done] = []  # for the next question
+
+    def ask(self, done: Done) -> None:
+        self._waiting.append(done)
+        if not self._asked:
+            self._ask_next()
+
+    def _ask_next(self) -> None:
+        self._asked, self._waiting = self._waiting, []
+        if self._asked:
+            self._rid += 1
+            self._ask(self, m.Keys(self._rid, "index"))
+
+    def _end(self, error: TqError | None) -> None:
+        asked, self._asked = self._asked, []
+        for done in asked:
+            done(error)
+        self._ask_next()
+
+    # ---- the answer -------------------------------------------------------------------------------------
+
+    def send(self, message: m.Message) -> bool:
+        if isinstance(message, m.ErrorReply):
+            error = from_wire(message.error)
+            # An older leader has no keys, so there is nothing to catch up with.
+            self._end(None if isinstance(error, Unsupported) else error)
+        elif isinstance(message, m.KeysReply) and message.index <= self._applier.applied_index:
+            self._end(None)
+        elif isinstance(message, m.KeysReply):
+            self._waits.for_index(message.index, WAIT_MS, self._waited)
+        return True
+
+    def _waited(self, in_time: bool) -> None:
+        late = BrokerUnavailable("this node did not catch up with the leader in time", retry_after=0.1)
+        self._end(None if in_time else late)
+
+    def send_error(self, rid: int | None, error: TqError) -> None:
+        self._end(error)
+
+    def welcome(self, reply: m.HelloReply) -> None:
+        raise AssertionError("a node says no HELLO to itself")
+
+    def end(self, error: TqError) -> None:
+        raise AssertionError("a node has no key")
+
+    def send_events(self, subscription: int, events: bytes) -> None:
+        raise AssertionError("a node subscribes to nothing")
+
+    def send_items(self, reply: m.Message, items: Sequence[bytes]) -> None:
+        raise AssertionError("a node asks for no lists")
+
+    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
+        raise AssertionError("a node claims nothing")

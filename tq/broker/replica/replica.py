@@ -1,0 +1,131 @@
+"""This node's copy of the state: the log makes it, waits and events follow it, others get copies of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import attrs
+
+from tq import limits
+from tq.broker.core.chunked_replies import SlicedAnswers
+from tq.broker.core.context import NodeContext
+from tq.broker.core.deferred_replies import attempt
+from tq.broker.core.requester import Asker
+from tq.broker.replica.applier import Applier, LogEntry
+from tq.broker.replica.backups import Backups
+from tq.broker.replica.events import Events
+from tq.broker.replica.log_time import LogTime
+from tq.broker.replica.result_waiters import Waits
+from tq.broker.replica.snapshots import Snapshots
+from tq.config import Config
+from tq.errors import BrokerUnavailable
+from tq.statemachine.apply import Machine, Settings
+from tq.statemachine.results import Applied
+from tq.statemachine.views import queries
+from tq.store.txn import ReadTxn
+
+
+class Replica:
+    def __init__(
+        self,
+        context: NodeContext,
+        on_applied: Callable[[LogEntry, Applied | None], None],
+        on_replaced: Callable[[], None],
+    ) -> None:
+        """on_applied: see ``Applier``. on_replaced: the store has the state of another node now."""
+        config, store, node, clock = context.config, context.store, context.node, context.clock
+        self._context = context
+        self.own_settings = settings = _settings(config)
+        self._settings_seen: Settings | None = None
+        self._checkpoint_due_ms = clock.monotonic_ms() + config.storage.checkpoint_ms
+        self.applier = applier = Applier(
+            store, lambda: Machine(store.txn, settings), node.committed.read, clock.monotonic_s, on_applied
+        )
+        self.log_time = LogTime(clock, queries.log_time_ms(store.txn), lambda: node.clock_offsets_ms.values())
+        self.sliced_answers = SlicedAnswers(context)
+        self.events = Events(applier, self.sliced_answers.work)
+        self.events.start(applier.applied_index)
+        self.waits = Waits(context.deadlines)
+        self.snapshots = Snapshots(context, on_replaced)
+        self.backups = Backups(context, lambda: applier.applied_index)
+
+    @property
+    def txn(self) -> ReadTxn:
+        """The state at the applied index."""
+        return self.applier.txn
+
+    @property
+    def applied_index(self) -> int:
+        return self.applier.applied_index
+
+    @property
+    def machine(self) -> Machine:
+        return self.applier.machine
+
+    def run_once(self) -> None:
+        """What is due by time: a checkpoint, and the next part of a copy."""
+        now_ms = self._context.clock.monotonic_ms()
+        if now_ms >= self._checkpoint_due_ms:
+            self._checkpoint_due_ms = now_ms + self._context.config.storage.checkpoint_ms
+            self.checkpoint()
+        self.snapshots.look()
+        self.backups.look()
+
+    def checkpoint(self) -> None:
+        if self.applier.checkpoint():
+            self._context.node.compact(self.snapshots.compactable(self._context.store.checkpointed_index))
+
+    @property
+    def is_at_rest(self) -> bool:
+        """All of it is durable, and nobody gets a copy."""
+        is_durable = self.applier.applied_index == self._context.store.checkpointed_index
+        return is_durable and not self.snapshots.is_busy and not self.backups.is_busy
+
+    def once_applied(self, asker: Asker, rid: int, min_index: int, go_on: Callable[[], object]) -> None:
+        """Go on now, or once ``min_index`` is applied here. The wait dies with its connection."""
+        if min_index <= self.applied_index:
+            go_on()
+            return
+
+        def reached(in_time: bool) -> None:
+            asker.on_close.pop(rid, None)
+            if in_time:
+                attempt(asker, rid, go_on)
+            else:
+                late = BrokerUnavailable(f"this node has not applied index {min_index} in time", retry_after=0.1)
+                asker.send_error(rid, late)
+
+        asker.on_close[rid] = self.waits.for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
+
+    def begin_anew(self) -> None:
+        """The store has the state of another node now. What was read from the old one is read anew, who waits for what
+        lies in between is answered, and who listens is told that there is a gap."""
+        self.applier.begin_anew()
+        index = self.applier.applied_index
+        self.log_time.seen(queries.log_time_ms(self.applier.txn))
+        self.events.begin_anew(index)
+        self.waits.begin_anew(index)
+
+    def compare_settings(self) -> None:
+        """Once for each that the log brings."""
+        settings = self.applier.machine.settings
+        if settings is self._settings_seen:
+            return
+        self._settings_seen = settings
+        own = attrs.asdict(self.own_settings)
+        differs = {name: value for name, value in attrs.asdict(settings).items() if value != own[name]}
+        if differs:
+            self._context.log.warning(
+                "the leader's settings count, and this node's configuration has others", **differs
+            )
+
+
+def _settings(config: Config) -> Settings:
+    return Settings(
+        lease_ms=config.leases.lease_ms,
+        crashes_max=config.leases.crashes_max,
+        finished_keep_ms=config.retention.finished_keep_ms,
+        finished_keep_tasks=config.retention.finished_keep_tasks,
+        dead_keep_ms=config.retention.dead_keep_ms,
+        tombstone_keep_ms=config.retention.tombstone_keep_ms,
+    )

@@ -1,0 +1,1 @@
+"""The broker's sockets, TLS and health endpoints."""

@@ -1,0 +1,176 @@
+"""How many connections there is room for, and who gives way where there is none.
+
+The journal, the store and snapshots open files while a broker runs, and one that cannot be opened ends it. So
+connections get what is left of the process's descriptors, and no more is accepted, however many come.
+
+Who only knocks keeps nobody out. Connections that have not said HELLO have a bound of their own, at which the oldest
+goes: to refuse the newest is what would keep clients out. And where clients have no room, the one goes that has asked
+for nothing the longest.
+"""
+
+from __future__ import annotations
+
+import resource
+from collections import Counter
+from typing import Final
+
+import attrs
+import structlog
+
+from tq import limits
+from tq.broker.core.connection import Connection
+from tq.errors import Backpressure, ConfigError
+from tq.protocol.connection import State
+from tq.protocol.messages import GoAway
+from tq.raft.transport.preauth_throttle import Strangers
+
+FILES_MAX: Final = 48
+"""Descriptors for all but connections, with a snapshot made, another one read and a
+new segment of the log: twice as many."""
+KEPT: Final = 256
+"""More than is needed, for files and other nodes, where there is plenty."""
+PEER_CONNECTIONS: Final = 3
+"""Of another node: dialed, accepted, and the accepted one before that."""
+PAGES_MAX: Final = 32
+PAGES_MIN: Final = 2
+KNOCKS_MIN: Final = 2
+QUIET_S: Final = 1.0
+"""So long a connection may take until it asks for something, whatever happens."""
+
+
+@attrs.frozen
+class Shares:
+    """Connections of clients and workers, of those who have not said HELLO, and of those who look at the pages of
+    health and metrics."""
+
+    clients: int
+    knocks: int
+    pages: int
+
+
+def raise_descriptors() -> None:
+    """As many as this process may have. The usual limit is low for the sake of programs that use select()."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == hard:
+        return
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    except (OSError, ValueError) as error:  # some systems allow less than they say
+        structlog.get_logger("tq.broker").warning(
+            "could not raise the limit of descriptors", soft=soft, error=str(error)
+        )
+
+
+def shares(descriptors: int, clients_max: int, others: int) -> Shares:
+    """Of so many descriptors. others: nodes of the cluster beside this one.
+
+    Raises:
+        ConfigError: they are too few for a broker.
+    """
+    needed = FILES_MAX + (limits.PEER_STRANGERS_MAX + PEER_CONNECTIONS * others if others else 0)
+    left = descriptors - max(needed, min(KEPT, descriptors // 4))
+    pages = max(PAGES_MIN, min(PAGES_MAX, left // 8))
+    knocks = max(KNOCKS_MIN, min(limits.KNOCKS_MAX, left // 4))
+    if left <= pages + knocks:
+        raise ConfigError(
+            f"this process may open only {descriptors} files and connections, but a broker needs more than "
+            f"{needed + pages + knocks}: raise the limit (ulimit -n, or LimitNOFILE= for systemd)"
+        )
+    return Shares(min(clients_max, left - pages - knocks), knocks, pages)
+
+
+def own_shares(clients_max: int, others: int) -> Shares:
+    """Of this process. Raises ConfigError."""
+    descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if descriptors == resource.RLIM_INFINITY:
+        return Shares(clients_max, limits.KNOCKS_MAX, PAGES_MAX)
+    found = shares(descriptors, clients_max, others)
+    if found.clients < clients_max:
+        structlog.get_logger("tq.broker").warning(
+            "takes fewer connections than limits.connections_max: raise the limit of open files (ulimit -n)",
+            connections=found.clients, connections_max=clients_max, descriptors=descriptors,
+        )  # fmt: skip
+    return found
+
+
+class ConnectionLimits:
+    """For ``most`` connections of clients and workers that have said HELLO, and ``knocks_max`` that have not.
+
+    address_max: of one address; 0: no bound, for there may be many behind one.
+    """
+
+    def __init__(self, most: int, knocks_max: int = limits.KNOCKS_MAX, address_max: int = 0) -> None:
+        self.most = most
+        self._knocks_max = knocks_max
+        self._address_max = address_max
+        self._knocking: dict[Connection, None] = {}  # the oldest first
+        self._inside: set[Connection] = set()
+        self._quiet: dict[Connection, float] = {}  # since when; the oldest first, and some that have asked since
+        self._addresses: Counter[str] = Counter()  # of all of them
+        self.strangers = Strangers()
+
+    def is_besieged_by(self, peer: str) -> bool:
+        """Its address has so many that not even a word is wasted on another one."""
+        return 0 < self._address_max * 2 <= self._addresses[_address(peer)]
+
+    def knock(self, connection: Connection) -> None:
+        """It was accepted, and nothing is known of it."""
+        if len(self._knocking) >= self._knocks_max:
+            oldest = next(iter(self._knocking))
+            self.leave(oldest)
+            _send_away(oldest)
+        self._knocking[connection] = None
+        self._addresses[_address(connection.origin)] += 1
+
+    def enter(self, connection: Connection, now_s: float) -> None:
+        """It says HELLO. Raises Backpressure: all others are at work, or have just come."""
+        if 0 < self._address_max < self._addresses[_address(connection.origin)]:
+            raise Backpressure(
+                f"this broker accepts at most {self._address_max} connections from one address "
+                "(limits.connections_address_max)",
+                retry_after=1,
+            )
+        if len(self._inside) >= self.most and not self._make_room(now_s):
+            raise Backpressure("this broker has reached its connection limit (limits.connections_max)", retry_after=1)
+        del self._knocking[connection]
+        self._inside.add(connection)
+        self._quiet[connection] = now_s
+
+    def leave(self, connection: Connection) -> None:
+        """Idempotent."""
+        if connection not in self._knocking and connection not in self._inside:
+            return
+        self._knocking.pop(connection, None)
+        self._inside.discard(connection)
+        self._quiet.pop(connection, None)
+        address = _address(connection.origin)
+        self._addresses[address] -= 1
+        if not self._addresses[address]:
+            del self._addresses[address]
+
+    def _make_room(self, now_s: float) -> bool:
+        while self._quiet:
+            connection, since_s = next(iter(self._quiet.items()))
+            if connection.has_asked:
+                del self._quiet[connection]
+            elif now_s - since_s < QUIET_S:
+                return False
+            else:
+                self.leave(connection)
+                _send_away(connection)
+                return True
+        return False
+
+
+def _address(peer: str) -> str:
+    return peer.rpartition(":")[0]
+
+
+def _send_away(connection: Connection) -> None:
+    why = "closed to make room for others, because no request was sent on this connection"
+    if connection.protocol.state is State.OPEN:
+        connection.send(GoAway(why, None))
+    else:
+        connection.send_error(None, Backpressure(why, retry_after=1))
+    connection.flush()
+    connection.close()

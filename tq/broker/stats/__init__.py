@@ -1,0 +1,1 @@
+"""Counters, time series and status reports."""

@@ -1,0 +1,319 @@
+"""What is said of the nodes to whoever asks for the cluster: each speaks for itself, one joins it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.broker.authn.authentication import Authentication
+from tq.broker.authn.key_expiry import KeyWatch
+from tq.broker.cluster.remote_nodes import OtherNodes
+from tq.broker.core.connection import Connection
+from tq.broker.core.context import NodeContext
+from tq.broker.leader.leadership import Leadership
+from tq.broker.replica.replica import Replica
+from tq.broker.stats.counters import Counters
+from tq.config import PeerEntry
+from tq.errors import Unsupported
+from tq.model.cron import tzdata_version
+from tq.model.enums import NODE_KEYS, NodeStanding
+from tq.protocol import messages as m
+from tq.protocol.peer import ALONE
+from tq.statemachine.commands import Remember
+from tq.version import VERSION
+
+Report = dict[str, Any]
+SILENT: Final = "it did not answer in time"
+COPIES: Final = "copies"
+"""In what a leader reports of itself: of other nodes, so it is shown with them."""
+_SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
+
+
+@attrs.define(eq=False, slots=False)
+class Status:
+    """What one node says of itself.
+
+    Attributes:
+        peer_statistics: set by who carries the messages between nodes.
+        door_statistics: set by who opened the listeners.
+        reports: what the others reported of themselves last.
+    """
+
+    _context: NodeContext
+    _replica: Replica
+    _others: OtherNodes
+    _leadership: Leadership
+    _counters: Counters
+    _authentication: Authentication
+    _key_watch: KeyWatch
+    _connections: Collection[Connection]
+    _started_ms: int = attrs.field(init=False)  # monotonic
+    peer_statistics: Callable[[], dict[str, dict[str, Any]]] = dict
+    door_statistics: Callable[[], dict[str, Any]] = dict
+    reports: dict[str, Report] = attrs.field(factory=dict)
+
+    @_started_ms.default
+    def _now_ms(self) -> int:
+        return self._context.clock.monotonic_ms()
+
+    def hello(self, rid: int) -> m.HelloReply:
+        context = self._context
+        alone = [ALONE] if context.node.voting.alone else []
+        return m.HelloReply(
+            rid,
+            m.PROTOCOL_VERSION,
+            ["events", "bulk", "explain", "queues", "slots", "last_lines", *self._later_features(), *alone],
+            BOUNDS,
+            context.config.retention.tombstone_keep_ms,
+            context.cluster_id,
+            context.id,
+            context.routing.leader_address,
+            f"tq/{VERSION}",
+            self._replica.log_time.now_ms(),
+        )
+
+    def _later_features(self) -> list[str]:
+        """What needs a newer version on all nodes. One that has not said its own yet may well have it."""
+        return [] if isinstance(self._others.formats.refusal(Remember.SINCE), Unsupported) else ["steps"]
+
+    def numbers(self) -> Report:
+        """For people and for metrics, but for what there is of each queue; all since this node started, or of now."""
+        context, replica, leadership, counters = self._context, self._replica, self._leadership, self._counters
+        return {
+            "node": context.id,
+            "version": VERSION,
+            "uptime_ms": context.clock.monotonic_ms() - self._started_ms,
+            "tasks": replica.applier.machine.tasks,
+            "names": replica.applier.machine.names,
+            "workers": len(leadership.leases.sessions),
+            "leases": len(leadership.leases),
+            "claims_parked": len(leadership.claims),
+            "waits": len(replica.waits),
+            "subscriptions": len(replica.events),
+            "connections": len(self._connections),
+            "requests": counters.requests,
+            "leases_expired": counters.leases_expired,
+            "stale_results": counters.stale_results,
+            "submit_seconds": counters.submits.as_dict(),
+            "claim_wait_seconds": leadership.claims.waited.as_dict(),
+            "disk_free_bytes": leadership.disk_watch.free_bytes,
+            "disk_is_low": leadership.disk_watch.is_low,
+            "clock_offset_ms": self._others.clock_watch.offset_ms,
+            "clock": self._others.clock_watch.state.value,
+            "relay": self._others.relay.statistics(),
+            "peers": self.peer_statistics(),
+            "doors": self.door_statistics(),
+            "keys": self._key_watch.numbers(),
+            "proposer": attrs.asdict(leadership.proposer.statistics()),
+            "applier": attrs.asdict(replica.applier.statistics()),
+            "snapshots": replica.snapshots.statistics(),
+            "raft": _plain(attrs.asdict(context.node.statistics())),
+            "store": _plain(attrs.asdict(context.store.statistics())),
+        }
+
+    def of_node(self) -> Report:
+        """For whoever asks for the cluster."""
+        context, replica, disk_watch = self._context, self._replica, self._leadership.disk_watch
+        node, cluster, doors = context.node, context.config.cluster, self.door_statistics()
+        raft = _plain(attrs.asdict(node.statistics()))
+        return {
+            "id": context.id,
+            "address": context.config.client_address,
+            "reachable": True,
+            "role": node.role.name.lower(),
+            "term": node.term,
+            "leader": node.leader_id,
+            "last": node.last_index,
+            "last_term": node.journal.last_term,
+            "commit": node.committed.index,
+            "applied": replica.applier.applied_index,
+            "checkpointed": context.store.checkpointed_index,
+            "serving": context.routing.is_serving,
+            "disk_free_bytes": disk_watch.free_bytes,
+            "disk_is_low": disk_watch.is_low,
+            "disk_full_in_ms": disk_watch.full_in_ms,
+            "sync_p99_ms": raft["sync_p99_ms"],
+            "wall_ms": context.clock.wall_ms(),
+            "clock_offset_ms": self._others.clock_watch.offset_ms,
+            "clock": self._others.clock_watch.state.value,
+            "log_time_ahead_ms": replica.log_time.ahead_ms(),
+            "uptime_ms": context.clock.monotonic_ms() - self._started_ms,
+            "version": VERSION,
+            "revision": doors.get("revision"),
+            "tzdata": tzdata_version(),
+            "page": doors.get("page"),
+            "certificate_ends_ms": _first_end(doors.get("certificate_ends_s", {})),
+            "warnings": [*doors.get("warnings", []), *self._key_watch.warnings()],
+            "clients_without_key": self._authentication.without_key,
+            "without_leader_ms": context.routing.without_leader_ms,
+            "peers": self.peer_statistics(),
+            "snapshot": replica.snapshots.state(),
+            "snapshot_refused": node.incoming.refusal,
+            "raft": raft,
+            "listed": sorted(peer.id for peer in cluster.peers) if cluster.join == "false" else [],
+            COPIES: self._leadership.copies.by_node(),
+            "newcomers": self._leadership.adding.waiting_room.status(),
+        }
+
+    def gather(self, done: Callable[[Report], None]) -> None:
+        """Ask all nodes; ``done`` gets the whole, with those that did not answer shown as such."""
+        self._others.gather.ask(lambda others: done(self.of_cluster(others)))
+
+    def latest(self) -> Report | None:
+        """The whole, without asking: the others are asked every few seconds for
+        their clocks. None: some of them not yet."""
+        reachable = [peer for peer in self._context.others if peer in self._context.routing.reachable]
+        if not self.reports.keys() >= set(reachable):
+            return None
+        return self.of_cluster({peer: dict(self.reports[peer]) for peer in reachable})
+
+    def of_cluster(self, others: Mapping[str, Report | None]) -> Report:
+        """``others``: what they said of themselves."""
+        context = self._context
+        me, nodes = context.id, context.routing.roster.nodes
+        reports = {**others, me: self.of_node()}
+        return cluster_view(
+            context.cluster_id, context.config.cluster.name, me, nodes, reports, self.peer_statistics(), context.node.voting.voters,
+            context.node.voting.standings(),
+        )  # fmt: skip
+
+
+def _first_end(ends_s: Mapping[str, float]) -> int | None:
+    return round(min(ends_s.values()) * 1000) if ends_s else None
+
+
+BOUNDS = {
+    "payload_bytes_max": limits.PAYLOAD_BYTES_MAX,
+    "result_bytes_max": limits.RESULT_BYTES_MAX,
+    "checkpoint_bytes_max": limits.CHECKPOINT_BYTES_MAX,
+    "frame_bytes_max": limits.FRAME_BYTES_MAX,
+    "batch_tasks_max": limits.BATCH_TASKS_MAX,
+    "batch_bytes_max": limits.BATCH_BYTES_MAX,
+    "requests_in_flight_max": limits.REQUESTS_IN_FLIGHT_MAX,
+    "claim_wait_ms_max": limits.CLAIM_WAIT_MS_MAX,
+    "wait_ms_max": limits.WAIT_MS_MAX,
+    "idle_timeout_ms": limits.IDLE_TIMEOUT_MS,
+}
+"""What a client is told in HELLO."""
+
+
+def cluster_view(
+    cluster_id: bytes,
+    name: str,
+    me: str,
+    peers: Sequence[PeerEntry],
+    reports: Mapping[str, Report | None],
+    ways: Mapping[str, Mapping[str, Any]],
+    voters: Collection[str] = (),
+    standings: Mapping[str, str] | None = None,
+) -> Report:
+    """The whole.
+
+    Args:
+        me: the node that answers.
+        reports: of each node, this one too; None for one that did not answer.
+        ways: by peer, how this node reaches it: ``reason``, if it does not.
+        voters: as the log of the node that answers has them; empty: all nodes.
+        standings: of all members, as that log has it.
+
+    A node that has no vote, or none yet, gets ``joining``. Each that answered gets ``lag``: entries that the
+    leader has committed and this node has not applied. ``copy``: how far one is that does not keep up, as the leader
+    has it. ``may_lose``: so many more nodes may stop and the rest still accepts work; 0 without a leader, too.
+    """
+    nodes = [reports.get(peer.id) or _silent(peer, ways.get(peer.id, {})) for peer in peers]
+    if me not in [node["id"] for node in nodes]:
+        nodes.append(reports[me] or {})
+    nodes.sort(key=lambda node: str(node["id"]))
+    leader = _leader(nodes)
+    commit = max((node["commit"] for node in nodes if node["reachable"]), default=0)
+    copies = (leader or {}).get(COPIES) or {}
+    following = 0
+    for node in nodes:
+        is_lost = not node["reachable"] and node["reason"] != SILENT
+        node["copy"] = None if is_lost else copies.get(node["id"])
+        if node["copy"] and not node["reachable"]:
+            node["reason"] = "its link is busy with its copy"
+        if standings:
+            node["standing"] = str(standings.get(node["id"], NodeStanding.REMOVED))
+        if voters and node["id"] not in voters:
+            node["joining"] = True
+        if node["reachable"]:
+            node["lag"] = max(0, commit - node["applied"])
+            follows = leader is not None and node["leader"] == leader["id"] and node["term"] == leader["term"]
+            following += follows and "joining" not in node
+    return {
+        "cluster": {
+            "id": cluster_id.hex(),
+            "name": name,
+            "leader": leader["id"] if leader else None,
+            "term": leader["term"] if leader else None,
+            "answered_by": me,
+        },
+        "may_lose": max(0, following - (len(voters or nodes) // 2 + 1)),
+        "nodes": [_with_all_keys(node) for node in nodes],
+    }
+
+
+def waiting_view(name: str, me: Report, peers: Sequence[PeerEntry], ways: Mapping[str, Mapping[str, Any]]) -> Report:
+    """The whole, of a node (``me``) that is in no cluster yet: it asks nobody."""
+    nodes = [
+        me
+        if peer.id == me["id"]
+        else _silent(peer, ways.get(peer.id, {}), "this node does not belong to a cluster yet")
+        for peer in peers
+    ]
+    nodes.sort(key=lambda node: str(node["id"]))
+    cluster = {"id": None, "name": name, "leader": None, "term": None, "answered_by": me["id"], "waits": me["waits"]}
+    return {"cluster": cluster, "may_lose": 0, "nodes": [_with_all_keys(node) for node in nodes]}
+
+
+def _with_all_keys(node: Report) -> Report:
+    return dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != COPIES}
+
+
+def waiting_node(
+    id: str, address: str, waits: str, ways: Mapping[str, Mapping[str, Any]], uptime_ms: int, revision: str | None
+) -> Report:
+    """What it says of itself. ``waits``: for what, for people."""
+    return {
+        "id": id,
+        "address": address,
+        "reachable": True,
+        "role": "waiting",
+        "serving": False,
+        "waits": waits,
+        "term": 0,
+        "leader": None,
+        "last": 0,
+        "last_term": 0,
+        "commit": 0,
+        "applied": 0,
+        "uptime_ms": uptime_ms,
+        "version": VERSION,
+        "revision": revision,
+        "peers": {peer: dict(way) for peer, way in ways.items()},
+    }
+
+
+def _leader(nodes: Sequence[Report]) -> Report | None:
+    """The one that leads the highest term; an older leader that was cut off may not know yet."""
+    leaders = [node for node in nodes if node["reachable"] and node["role"] == "leader"]
+    return max(leaders, key=lambda node: int(node["term"]), default=None)
+
+
+def _silent(peer: PeerEntry, way: Mapping[str, Any], otherwise: str = SILENT) -> Report:
+    reason = way.get("refused") or way.get("reason") or otherwise
+    return {"id": peer.id, "address": peer.client, "reachable": False, "reason": reason}
+
+
+def _plain(values: dict[str, Any]) -> dict[str, Any]:
+    """Enums and odd keys to text, for CBOR and JSON."""
+    return {
+        str(key): value if isinstance(value, (int, float, str, bytes, type(None))) and type(value) in _SCALARS
+        else _plain(value) if isinstance(value, dict)
+        else getattr(value, "name", str(value))
+        for key, value in values.items()
+    }  # fmt: skip

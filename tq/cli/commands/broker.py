@@ -1,0 +1,85 @@
+"""``tq broker``: run one node."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from tq.cli.base import reports_errors
+from tq.cli.console import say
+from tq.cli.options import completion
+
+
+def add(app: typer.Typer) -> None:
+    app.command("broker", short_help="Run a broker (one node of a cluster).")(run)
+
+
+@reports_errors
+def run(
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
+            autocompletion=completion.files,
+        ),
+    ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            "--listen",
+            metavar="HOST:PORT",
+            help="Address to listen on for clients and workers. Overrides the node.listen setting.",
+        ),
+    ] = None,
+    data_dir: Annotated[
+        str | None,
+        typer.Option(
+            "--data-dir",
+            metavar="FOLDER",
+            help="Directory in which the broker stores its data. Overrides the node.data_dir setting.",
+        ),
+    ] = None,
+    log_level: Annotated[
+        str | None,
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error. Overrides the log.level setting.",
+            autocompletion=completion.LOG_LEVELS,
+        ),
+    ] = None,
+    log_format: Annotated[
+        str | None,
+        typer.Option(
+            "--log-format",
+            metavar="text|json",
+            help="Log format. Overrides the log.format setting.",
+            autocompletion=completion.LOG_FORMATS,
+        ),
+    ] = None,
+) -> None:
+    """Run a broker until it receives SIGTERM or you press Ctrl-C.
+
+    A broker stores tasks and assigns them to workers. Each node of a cluster runs one broker.
+
+    Example: tq broker --config n1.toml
+    """
+    from tq.config import load, unread
+    from tq.observability import log_setup
+
+    flags = {"node.listen": listen, "node.data_dir": data_dir, "log.level": log_level, "log.format": log_format}
+    if "json" in (log_format, os.environ.get("TQ_LOG__FORMAT")):
+        log_setup.only_json()
+    loaded = load(config, os.environ, flags)
+    if loaded.config.log.format == "json":
+        log_setup.only_json()
+    for text in unread(os.environ):
+        say(text)
+    from tq.broker.run import main
+
+    raise typer.Exit(main(loaded.config))

@@ -1,0 +1,179 @@
+"""``tq certs``: the certificates that the nodes of a cluster need, for each other and for clients."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import USAGE, Format, Output, fail, reports_errors, world
+from tq.cli.console import say
+from tq.cli.numbers import whole
+from tq.cli.options import completion
+from tq.cli.output import render
+from tq.errors import ConfigError
+from tq.util import atomic_write, user_files
+
+if TYPE_CHECKING:
+    from tq.cli.provisioning.certificate_authority import Pair
+
+SIGNER_DAYS: Final = 3_650
+NODE_DAYS: Final = 730
+DAYS_MAX: Final = 36_500
+HOST_CHARS_MAX: Final = 253
+NAME_CHARS_MAX: Final = 64
+"""Of a common name, by X.509."""
+
+Folder = Annotated[
+    Path,
+    typer.Option(
+        "--folder",
+        metavar="FOLDER",
+        help="Directory for the certificate and key files. [default: current directory]",
+        show_default=False,
+    ),
+]
+Replace = Annotated[
+    bool, typer.Option("--replace", help="Overwrite existing files, for example to renew a certificate.")
+]
+
+
+def add(app: typer.Typer) -> None:
+    group = typer.Typer(
+        help="Create TLS certificates for a cluster.\n\nExample: tq certs ca",
+        no_args_is_help=True,
+        rich_markup_mode=None,
+    )
+    group.command("ca", short_help="Create a certificate authority (CA) for a cluster.")(ca)
+    group.command("issue", short_help="Issue a TLS certificate for a node.")(issue)
+    app.add_typer(group, name="certs", short_help="Create TLS certificates for a cluster.")
+
+
+@reports_errors
+def ca(
+    context: typer.Context,
+    folder: Folder = Path(),
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the CA.")] = "tq",
+    days: Annotated[
+        int,
+        typer.Option(
+            "--days", metavar="N", parser=whole(1, DAYS_MAX), help="Number of days for which the certificate is valid."
+        ),
+    ] = SIGNER_DAYS,
+    replace: Replace = False,
+    output: Output = Format.TABLE,
+) -> None:
+    """Create a certificate authority (CA) for a cluster.
+
+    This command writes the CA certificate to ca.pem and its private key to ca.key. Nodes and clients need ca.pem.
+    Anyone who has ca.key can issue certificates that they trust, so do not store it on a cluster node.
+
+    Example: tq certs ca
+    """
+    signing = load_signing()
+    _check_name("--name", name)
+    pair = signing.new_signer(name, world(context).now(), days)
+    _write(folder, "ca", pair, replace)
+    _tell(folder, "ca", pair, output)
+
+
+@reports_errors
+def issue(
+    context: typer.Context,
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Name of the node. The files are named NAME.pem and NAME.key.")
+    ],
+    host: Annotated[
+        list[str],
+        typer.Option(
+            "--host",
+            metavar="HOST",
+            help="Host name or IP address that clients use to connect to the node. Can be repeated.",
+        ),
+    ],
+    folder: Folder = Path(),
+    days: Annotated[
+        int,
+        typer.Option(
+            "--days", metavar="N", parser=whole(1, DAYS_MAX), help="Number of days for which the certificate is valid."
+        ),
+    ] = NODE_DAYS,
+    replace: Replace = False,
+    output: Output = Format.TABLE,
+) -> None:
+    """Issue a TLS certificate for a node, and write it to NAME.pem and NAME.key.
+
+    The certificate is signed by the CA (ca.pem and ca.key) in the --folder directory. A running broker reloads replaced
+    certificate files automatically.
+
+    Example: tq certs issue n1 --host broker1.example --host 10.0.0.1
+    """
+    signing = load_signing()
+    _check_name("NAME", name)
+    if name in ("ca", ".", "..") or "/" in name:
+        raise typer.BadParameter(f'"{name}" cannot be the name of its files', param_hint="NAME")
+    for one in host:
+        check_host(one)
+    try:
+        signer, key = (user_files.pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}; create a CA with tq certs ca first") from error
+    try:
+        pair = signing.issue(signer, key, name, host, world(context).now(), days)
+    except (ValueError, TypeError) as error:
+        raise ConfigError(f"{folder / 'ca.pem'} and ca.key cannot sign: {error}") from error
+    _write(folder, name, pair, replace)
+    _tell(folder, name, pair, output)
+
+
+def load_signing() -> ModuleType:
+    """Raises ConfigError: what it stands on is not installed."""
+    try:
+        from tq.cli.provisioning import certificate_authority
+    except ImportError as error:
+        raise ConfigError(
+            f"cannot create certificates: {error.name} is not installed. Run `pip install 'cryptography>=45'`."
+        ) from error
+    return certificate_authority
+
+
+def _check_name(option: str, name: str) -> None:
+    completion.check_name(option, name)
+    if len(name) > NAME_CHARS_MAX:
+        raise typer.BadParameter(f"at most {NAME_CHARS_MAX} characters", param_hint=option)
+
+
+def check_host(host: str) -> None:
+    from tq.config import parse_address
+
+    try:
+        bare, _port = parse_address("host", f"[{host}]:1")
+    except ValueError:
+        bare = ""
+    if bare != host or len(host) > HOST_CHARS_MAX or "/" in host or host.count(":") == 1:
+        raise typer.BadParameter(f'"{host}": a name or an IP address, without a port', param_hint="--host")
+
+
+def _write(folder: Path, name: str, pair: Pair, replace: bool) -> None:
+    """The key first: a node that looks between the two goes on with what it had."""
+    files = {folder / f"{name}.key": (pair.key, 0o600), folder / f"{name}.pem": (pair.certificate, 0o644)}
+    there = [str(file) for file in files if file.exists()]
+    if there and not replace:
+        fail(f"{there[0]} already exists, and nothing was written: --replace renews it", USAGE)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for file, (data, mode) in files.items():
+            atomic_write.replace(file, data, mode)
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+
+
+def _tell(folder: Path, name: str, pair: Pair, output: Format) -> None:
+    if output is Format.TABLE:
+        say(f"wrote {folder / name}.pem and {name}.key, valid until {times.moment(pair.ends_s)}")
+    else:
+        files = {"cert_file": str(folder / f"{name}.pem"), "key_file": str(folder / f"{name}.key")}
+        render.document({**files, "ends": times.moment(pair.ends_s)}, output)

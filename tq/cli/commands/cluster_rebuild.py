@@ -1,0 +1,110 @@
+"""``tq cluster rebuild``: a node whose data directory is damaged or lost comes back under its old name."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from tq.cli.base import Brokers, Common, Timeout, Verbose, Yes, confirm, connect, fail, reports_errors, world
+from tq.cli.console import say
+from tq.cli.options import completion
+from tq.cli.provisioning.file_owner import as_owner
+from tq.cli.provisioning.node_access import reach
+from tq.errors import StorageFailed
+
+if TYPE_CHECKING:
+    from tq.config import Config
+    from tq.system import RealDisk
+
+
+@reports_errors
+def rebuild(
+    context: typer.Context,
+    config: Annotated[
+        Path,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Configuration file of the node to rebuild.",
+            autocompletion=completion.files,
+        ),
+    ],
+    yes: Yes = False,
+    brokers: Brokers = None,
+    verbose: Verbose = False,
+    timeout: Timeout = 30.0,
+) -> None:
+    """Rebuild a node whose data directory is corrupt or lost. The node rejoins the cluster under the same ID with an
+    empty data directory.
+
+    Stop the node's broker and run this command on its machine. The remaining nodes must have a leader. Existing files
+    are moved aside, not deleted. If the command is interrupted, run it again. Then start the broker, which copies all
+    data from the other nodes.
+
+    Without --brokers, the command connects to the other nodes listed in the configuration file, using this node's
+    certificates and API key.
+
+    Example: tq cluster rebuild --config n2.toml
+    """
+    from tq.broker.offline import rebuild as directory
+    from tq.config import load
+
+    settings = load(config, os.environ).config
+    node, others = settings.node.id, [peer for peer in settings.cluster.peers if peer.id != settings.node.id]
+    if not others:
+        fail(
+            f"{node} is a single node, so no other node has its data. Run tq restore with a backup; with an empty "
+            "directory it starts without its old tasks"
+        )
+    with _opened(settings) as disk:
+        if directory.is_done(disk, node):
+            say(f"{node} is already rebuilt. Start its broker: it fetches everything from the others")
+            return
+        brokers = brokers or reach(world(context), settings, [peer.client for peer in others])
+        with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
+            client.replace_node(node, None)
+            confirm(
+                context, yes,
+                f"Give up the data of {node} in {disk.root}? The files are moved aside, and the cluster never accepts them again.",
+            )  # fmt: skip
+            _take_place(disk, node, lambda incarnation: client.replace_node(node, incarnation))
+    say(f"{node} is admitted with an empty directory. Start its broker: it fetches everything from the others")
+
+
+@contextmanager
+def _opened(settings: Config) -> Iterator[RealDisk]:
+    """The data directory, while no broker runs on it. Raises ConfigError, StorageFailed."""
+    from tq.broker.run import open_disk
+
+    with as_owner(settings.node.data_dir):
+        disk = open_disk(settings.node.data_dir)
+    try:
+        yield disk
+    except OSError as error:
+        raise StorageFailed(
+            f"{settings.node.data_dir}: {error.strerror or error}; run it again when that is fixed"
+        ) from error
+    finally:
+        disk.unlock()
+
+
+def _take_place(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, Any]]) -> None:
+    """What is there is put aside, and ``admit`` asks the cluster for the new directory. Again: it goes on."""
+    from tq.broker.offline import rebuild as directory
+    from tq.system import RealRandom
+
+    with as_owner(disk.root):  # not around all: the key may be for root alone
+        incarnation, aside = directory.begin(disk, RealRandom(), node)
+    if aside is not None:
+        say(
+            f"the old files are in {disk.root}/{aside} now; remove them when the node is up to date and the others have"
+            " lost nothing"
+        )
+    answer = admit(incarnation)
+    with as_owner(disk.root):
+        directory.finish(disk, answer["cluster"], answer["members"], answer["index"])

@@ -1,0 +1,55 @@
+"""``tq complete``: the answer to a promise, which no worker runs."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tq.cli.base import COMMON, Common, Format, connect, reports_errors, world
+from tq.cli.options import filters, payload
+from tq.cli.output import render
+
+
+def add(app: typer.Typer) -> None:
+    app.command("complete", short_help="Complete a promise, such as an approval.")(complete)
+
+
+@reports_errors
+def complete(
+    context: typer.Context,
+    id: filters.Id,
+    answer: Annotated[
+        str,
+        typer.Argument(
+            metavar="JSON",
+            help="Value to complete the promise with, as JSON. Use @FILE to read it from a file, or - for standard "
+            "input.",
+        ),
+    ] = "null",
+    error: Annotated[
+        str | None,
+        typer.Option(
+            "--error", metavar="TEXT", help="Fail the promise with this error message instead of completing it."
+        ),
+    ] = None,
+    common: Common = COMMON,
+) -> None:
+    """Complete a promise, so that the task that is waiting for it can resume.
+
+    A promise is an approval or callback that a durable task waits for. Pass the ID of the promise, not the ID of the
+    waiting task. To find it, run tq list --state waiting, or run tq explain on the waiting task.
+
+    Example: tq complete 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 true
+
+    Example: tq complete 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 '"by train"'
+    """
+    data = b"" if error is not None else payload.read_json(answer)
+    with connect(context, common) as client:
+        full = filters.full_id(client, id)
+        is_new = client.complete(full, data, content_type=payload.JSON) if error is None else client.fail(full, error)
+        state = "completed" if error is None else "dead"
+        if common.output is Format.TABLE:
+            render.put(world(context), state if is_new else f"{state}, as it was")
+        else:
+            render.document({"id": full, "state": state, "new": is_new}, common.output)

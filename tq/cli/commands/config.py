@@ -1,0 +1,319 @@
+"""``tq config``: is a configuration usable, and where does each value come from."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import attrs
+import typer
+
+from tq.cli.base import USAGE, Format, Output, Verbose, fail, reports_errors, world
+from tq.cli.console import echo, say
+from tq.cli.numbers import whole
+from tq.cli.options import completion
+from tq.cli.options.payload import MARKS
+from tq.cli.output import render
+from tq.errors import ConfigError
+from tq.util.shell_quote import command
+
+if TYPE_CHECKING:
+    from tq.cli.commands.config_init import Machine
+    from tq.config import Config
+
+File = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        metavar="FILE",
+        help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
+        autocompletion=completion.files,
+    ),
+]
+
+PORT_MAX = 65_532
+COLUMNS = ("key", "value", "origin", "what")
+
+
+def add(app: typer.Typer) -> None:
+    group = typer.Typer(
+        help="Create, validate and show a broker's configuration.\n\nExample: tq config init",
+        no_args_is_help=True,
+        rich_markup_mode=None,
+    )
+    group.command("init", short_help="Create configuration files for a node or a cluster.")(init)
+    group.command("check", short_help="Validate a broker's configuration.")(check)
+    group.command("show", short_help="Show every setting's value and source.")(show_all)
+    app.add_typer(group, name="config", short_help="Create, validate and show a broker's configuration.")
+
+
+@reports_errors
+def init(
+    context: typer.Context,
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FOLDER", help="Directory to write the files to. [default: current directory]", show_default=False
+        ),
+    ] = Path(),
+    nodes: Annotated[
+        int,
+        typer.Option(
+            "--nodes", metavar="N", parser=whole(), help="Number of nodes to configure on this machine: 1, 3, 5 or 7."
+        ),
+    ] = 1,
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the cluster.")] = "tq",
+    host: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--host",
+            metavar="HOST[:PORT]",
+            help="Host name that clients and other nodes use to reach a node. Repeat it for each node. If you give "
+            "a PORT for clients, the node also uses the next three ports.",
+        ),
+    ] = None,
+    later: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--later",
+            metavar="HOST",
+            help="Host name of a node that you may add later, to include in the certificates. Can be repeated.",
+        ),
+    ] = None,
+    alone: Annotated[
+        Path | None,
+        typer.Option(
+            "--from",
+            metavar="FILE",
+            help="Configuration file of an existing single node to expand into a cluster. That node becomes the "
+            "first --host and keeps its data.",
+            autocompletion=completion.files,
+        ),
+    ] = None,
+    more: Annotated[
+        bool,
+        typer.Option(
+            "--add", help="Configure the --host machines as new nodes of the cluster whose files are already in FOLDER."
+        ),
+    ] = False,
+) -> None:
+    """Create configuration files for a single node or a cluster.
+
+    Without --host, the files are for nodes that run on this machine. A cluster also gets a shared secret.
+
+    With --host, the command creates a directory for each machine. It contains the configuration, TLS certificates, the
+    cluster secret and an admin API key. Use --add later to create directories for additional nodes. Existing files are
+    never overwritten.
+
+    Example: tq config init
+
+    Example: tq config init cluster --nodes 3
+
+    Example: tq config init cluster --host broker1 --host broker2 --host broker3
+
+    Example: tq config init cluster --add --host broker4 --host broker5
+
+    Example: tq config init new --from broker.toml --host a --host b --host c
+    """
+    from tq.cli.provisioning import node_files
+    from tq.config import CLUSTER_SIZES, load
+    from tq.system import RealRandom
+
+    sizes = [size for size in CLUSTER_SIZES if size]
+    if nodes not in sizes:
+        raise typer.BadParameter(f"{nodes}: one of {', '.join(map(str, sizes))}", param_hint="--nodes")
+    completion.check_name("--name", name)
+    if host:
+        if nodes != 1:
+            raise typer.BadParameter("with --host there is a node for each of them", param_hint="--nodes")
+        if more and alone is not None:
+            raise typer.BadParameter("not with --from: the cluster is there already", param_hint="--add")
+        _init_machines(context, folder, host, None if more else name, alone, later or [])
+        return
+    if more or alone is not None:
+        raise typer.BadParameter("name the machines with --host", param_hint="--add" if more else "--from")
+    group = node_files.nodes(nodes)
+    there = [node.file for node in group if os.path.exists(folder / node.file)]
+    if there:
+        fail(f"{folder / there[0]} already exists, and nothing was written: name another folder", USAGE)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if nodes > 1:
+            node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
+        for node in group:
+            (folder / node.file).write_text(node_files.text(node, group, name), encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+    for node in group:
+        load(folder / node.file, {})
+        echo(command("tq broker --config {}", folder / node.file))
+    addresses = ",".join(node.listen for node in group)
+    say(f"written; start {'the broker' if nodes == 1 else 'each broker in a terminal'} with the command above")
+    if nodes > 1:
+        say(f"then, for clients and workers: export TQ_BROKERS={addresses}")
+
+
+def _machine(text: str) -> Machine:
+    """``HOST`` or ``HOST:PORT``, and ``[::1]:PORT``."""
+    from tq.cli.commands import certs
+    from tq.cli.commands.config_init import Machine
+
+    host, colon, port = text.rpartition(":")
+    if not colon or (":" in host and not host.endswith("]")):
+        certs.check_host(text)
+        return Machine(text)
+    certs.check_host(host.strip("[]"))
+    if not port.isascii() or not port.isdigit() or not 0 < int(port) <= PORT_MAX:
+        raise typer.BadParameter(
+            f"{text!r}: the port must be 1 to {PORT_MAX:,}; the next three are taken, too", param_hint="--host"
+        )
+    return Machine(host.strip("[]"), int(port))
+
+
+def _init_machines(
+    context: typer.Context, folder: Path, hosts: list[str], name: str | None, alone: Path | None, later: list[str]
+) -> None:
+    """name: of a new cluster; None: they are added to the one that is there. alone: of the node that is the first.
+    later: machines that may come."""
+    from tq.cli.commands import certs, config_init
+    from tq.cli.provisioning import first_node
+    from tq.config import CLUSTER_SIZES, load
+    from tq.system import RealRandom
+
+    machines = [_machine(host) for host in hosts]
+    for machine in later:
+        certs.check_host(machine)
+    first = None if alone is None else first_node.read(alone)
+    if first is not None:
+        machines[0] = attrs.evolve(machines[0], alone=first)
+        name = first.config.cluster.name
+        if machines[0].port not in (None, machines[0].ports[0]):
+            raise typer.BadParameter(f"{hosts[0]}: its clients know port {machines[0].ports[0]}", param_hint="--host")
+    names = [machine.name for machine in machines]
+    if name is not None and (len(hosts) not in CLUSTER_SIZES or len(set(names)) < len(names)):
+        raise typer.BadParameter("name 1, 3, 5 or 7 different machines", param_hint="--host")
+    signing = certs.load_signing()
+    signer_files = () if name is None else (config_init.SIGNER_KEY, config_init.SIGNER)
+    there = [file for file in (*signer_files, *names) if os.path.exists(folder / file)]
+    if there:
+        advice = "name another folder" if name is not None else "copy it to its machine, or delete it first"
+        fail(f"{folder / there[0]} already exists, and nothing was written: {advice}", USAGE)
+    now_s = world(context).now()
+    try:
+        if name is None:
+            shared = config_init.read(folder, signing)
+        else:
+            folder.mkdir(parents=True, exist_ok=True)
+            shared = config_init.new(name, signing, RealRandom(), now_s, first)
+            config_init.write_signer(folder, shared.signer)
+        written = config_init.write(folder, machines, shared, signing, now_s, later)
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+    for file in written:
+        load(file, {})
+        echo(str(file))
+    if name is None:
+        if len(shared.peers) == 1:
+            only = shared.peers[0].id
+            say(
+                f"{only} needs the same cluster.peers: copy them into its configuration, and restart it before you go on"
+            )
+        say(f"written; copy each folder to its machine, start the brokers there, and then: {_add(names)}")
+        return
+    if first is not None:
+        _tell_first(machines[0], alone, written[0])
+        say(f"then copy the other folders to their machines, start the brokers there, and then: {_add(names[1:])}")
+        say("delete images of the first machine from before: one that is started would work beside the cluster")
+        return
+    if all(machine.is_here for machine in machines):
+        brokers = ",".join(f"tqs://{machine.at(machine.ports[0])}" for machine in machines)
+        look = command(
+            "tq cluster-status --brokers {} --ca-file {} --api-key-file {}",
+            brokers, folder / config_init.SIGNER, folder / names[0] / config_init.ADMIN_KEY,
+        )  # fmt: skip
+        say(f"written; start tq broker --config FILE with each of these, then: {look}")
+        return
+    say("written; copy each folder to its machine, and start tq broker --config broker.toml there")
+    say(f"keep {folder / config_init.SIGNER_KEY} elsewhere: it can issue certificates that nodes and clients trust")
+
+
+def _tell_first(machine: Machine, before: Path | None, now: Path) -> None:
+    assert machine.alone is not None
+    node = machine.alone.config.node
+    say(
+        f"written. {node.id} goes on with its data in {node.data_dir}: put what is in {now.parent} in the place of {before} on"
+        f" {machine.host}, and restart its broker. Clients on that machine need neither TLS nor a key before you say so there"
+    )
+
+
+def _add(names: list[str]) -> str:
+    """To type when they run."""
+    return command(f"tq cluster add{' {}' * len(names)}", *names)
+
+
+@reports_errors
+def check(config: File = None, output: Output = Format.TABLE) -> None:
+    """Check that a broker can start with a configuration.
+
+    The command validates the settings, the cluster secret and the TLS files. If they are invalid, it lists the problems
+    and exits with code 2.
+
+    Example: tq config check --config n1.toml
+    """
+    from tq.config import load, unread
+
+    read_as_broker(load(config, os.environ).config)
+    for text in unread(os.environ):
+        say(text)
+    if output is Format.TABLE:
+        echo("the configuration is usable")
+        if config is None:
+            say("no file was read: name one with --config FILE")
+    else:
+        render.document({"usable": True}, output)
+
+
+def read_as_broker(found: Config, warn: Callable[[str], object] = say) -> None:
+    """The other files that a broker reads at its start. Raises ConfigError, as it does. warn: hears what it would
+    log."""
+    from tq.config import read_secret
+
+    data = Path(found.node.data_dir)
+    if os.path.exists(data) and not os.path.isdir(data):
+        raise ConfigError(f'node.data_dir = "{data}" cannot be used: Not a directory')
+    from tq.broker.server import addresses
+
+    addresses.check(found, warn)
+    if len(found.cluster.peers) > 1 and read_secret(found.cluster.secret_file).startswith(MARKS):
+        warn(
+            f"{found.cluster.secret_file} begins with a byte-order mark, which is part of the secret: it must be the same file"
+            " on each node"
+        )
+
+
+@reports_errors
+def show_all(
+    context: typer.Context, config: File = None, output: Output = Format.TABLE, verbose: Verbose = False
+) -> None:
+    """Show the value of every setting and its source: the configuration file, an environment variable or the default.
+
+    With -v, the output also describes each setting.
+
+    Example: tq config show --config n1.toml
+    """
+    from tq.config import as_tree, comment, load
+
+    loaded = load(config, os.environ)
+    rows = [
+        {
+            "key": f"{section}.{name}",
+            "value": value,
+            "origin": loaded.origins[f"{section}.{name}"],
+            **({"what": comment(section, name)} if verbose else {}),
+        }
+        for section, values in as_tree(loaded.config).items()
+        for name, value in values.items()
+    ]
+    render.rows(world(context), output, rows, COLUMNS if verbose else COLUMNS[:-1])

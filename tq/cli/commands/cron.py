@@ -1,0 +1,375 @@
+"""``tq cron``: tasks that the cluster submits on a schedule."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import (
+    COMMON,
+    Brokers,
+    Common,
+    Format,
+    Timeout,
+    Verbose,
+    World,
+    confirm,
+    connect,
+    fail,
+    is_listing,
+    plain_options,
+    reports_errors,
+    world,
+)
+from tq.cli.console import echo, echo_line, one_line, say
+from tq.cli.options import app_path, completion
+from tq.cli.options import payload as payloads
+from tq.cli.options.from_records import read, with_fields
+from tq.cli.output import render
+from tq.errors import NotFound
+from tq.model.admin_options import SCHEDULE
+from tq.util.shell_quote import command
+
+COLUMNS = (
+    "name", "expression", "tz", "next", "next_utc", "last_state", "last_at", "type", "queue", "paused", "runs", "skipped", "missed", "last_id", "last_error",
+)  # fmt: skip
+SHOWN = ("name", "next", "next_utc", "last", "expression", "tz", "type", "queue", "skipped", "missed")
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the schedule.")]
+
+
+def add(app: typer.Typer) -> None:
+    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
+    group.callback()(cron)
+    group.command("list")(list_)
+    group.command("set")(set_)
+    group.command("remove")(remove)
+    group.command("pause")(pause)
+    group.command("resume")(resume)
+    group.command("run")(run)
+    group.command("sync")(sync)
+    app.add_typer(group, name="cron", short_help="List and manage periodic task schedules.")
+
+
+# ---- list ----------------------------------------------------------------------------------------------
+
+
+@reports_errors
+def cron(context: typer.Context, common: Common = COMMON) -> None:
+    """List and manage the schedules of periodic tasks.
+
+    Without a subcommand, this lists each schedule with its last run and its next runs, in its own time zone and in UTC.
+
+    Example: tq cron
+
+    Example: tq cron set cleanup "0 3 * * *" --tz Europe/Berlin --type cleanup
+    """
+    if is_listing(context):
+        _list(context, common)
+
+
+@reports_errors
+def list_(context: typer.Context, common: Common = COMMON) -> None:
+    """List all schedules.
+
+    The output shows each schedule's last run and its next runs, in its own time zone and in UTC.
+
+    Example: tq cron list --output json
+    """
+    _list(context, common)
+
+
+def _list(context: typer.Context, common: Common) -> None:
+    here = world(context)
+    with connect(context, common) as client:
+        found = client.crons()
+    if common.output is not Format.TABLE:
+        render.document([_plain(one) for one in found], common.output)
+    elif here.is_terminal():
+        if found:
+            render.rows(here, common.output, [row for one in found for row in _lines(here, one)], SHOWN, SHOWN)
+        for one in found:
+            if one.fault:
+                say(f"{one.name}: {one.fault}")
+    else:
+        render.rows(here, common.output, [_flat(one) for one in found], COLUMNS)
+    if not found and common.output is Format.TABLE:
+        say("there are no schedules: tq cron set makes one, and so does @app.cron in the code of an app")
+
+
+def _plain(one: Any) -> dict[str, Any]:
+    """As JSON has it. Of the task, what is not its default."""
+    spec = one.task
+    default = type(spec)(spec.id, spec.type, b"")
+    task = {name: value for name, value in spec._asdict().items() if value != getattr(default, name)}
+    return {**render.plain(one), "task": render.plain({"type": spec.type, "payload": spec.payload, **task})}
+
+
+def _local(one: Any, epoch: float) -> str:
+    from tq.model.cron import show as local
+
+    return local(round(epoch * 1000), one.tz)
+
+
+def _paused(one: Any) -> str:
+    if one.paused is None:
+        return ""
+    return f"paused by {one.paused.by}" + (f": {one.paused.reason}" if one.paused.reason else "")
+
+
+def _flat(one: Any) -> dict[str, Any]:
+    row = _plain(one)
+    row["next"] = [_local(one, epoch) for epoch in one.next]
+    row["next_utc"] = [times.moment(epoch) for epoch in one.next]
+    return {**row, "paused": _paused(one)}
+
+
+def _lines(here: World, one: Any) -> list[dict[str, Any]]:
+    """On a terminal each run to come has a line."""
+    last = "never"
+    if one.last_at is not None:
+        last = f"{one.last_error or one.last_state or 'purged'} {times.ago(one.last_at, here.now())} ago"
+    first = {
+        "name": one.name, "next": _paused(one) or ("" if one.next else "over"), "last": last, "expression": one.expression, "tz": one.tz,
+        "type": one.type, "queue": one.queue, "skipped": one.skipped, "missed": one.missed,
+    }  # fmt: skip
+    rows = [
+        {"next": _local(one, epoch), "next_utc": "" if one.tz == "UTC" else times.moment(epoch)[:16] + "Z"}
+        for epoch in one.next
+    ]
+    return [{**first, **(rows[0] if rows else {})}, *rows[1:]]
+
+
+# ---- change --------------------------------------------------------------------------------------------
+
+
+@reports_errors
+@with_fields(SCHEDULE)
+def set_(
+    context: typer.Context,
+    name: Name,
+    expression: Annotated[
+        str,
+        typer.Argument(
+            metavar="EXPRESSION",
+            help='When to run: a cron expression such as "0 3 * * *" (or "0 0 3 * * *" with seconds), an interval '
+            'such as "@every 90s", or a shortcut such as @hourly, @daily or @yearly.',
+        ),
+    ],
+    type: Annotated[
+        str,
+        typer.Option(
+            "--type",
+            "-t",
+            metavar="TYPE",
+            help="Task type: the name under which workers registered the task.",
+            autocompletion=completion.completes(completion.types),
+        ),
+    ],
+    payload: Annotated[
+        str,
+        typer.Option(
+            "--payload",
+            "-p",
+            metavar="TEXT|@FILE|-",
+            help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read "
+            "a file, or - for standard input.",
+        ),
+    ] = "",
+    tz: Annotated[
+        str, typer.Option("--tz", metavar="ZONE", help="Time zone of the cron expression, such as Europe/Berlin.")
+    ] = "UTC",
+    queue: Annotated[
+        str,
+        typer.Option(
+            "--queue",
+            "-q",
+            metavar="QUEUE",
+            help="Queue to submit the tasks to.",
+            autocompletion=completion.completes(completion.queues),
+        ),
+    ] = "default",
+    said: Any = None,
+    attempt_timeout: Annotated[
+        str | None, typer.Option("--attempt-timeout", metavar="DURATION", help="Maximum run time of each attempt.")
+    ] = None,
+    expires_in: Annotated[
+        str | None,
+        typer.Option("--expires-in", metavar="DURATION", help="Expire a run if it has not started within this time."),
+    ] = None,
+    common: Common = COMMON,
+) -> None:
+    """Create or update a schedule for a periodic task.
+
+    If you update a schedule that an app defines in code, your version takes precedence, and later changes to the code
+    no longer update it.
+
+    Example: tq cron set cleanup "0 3 * * *" --tz Europe/Berlin --type cleanup
+
+    Example: tq cron set beat "@every 90s" --type beat --overlap allow
+    """
+    completion.check_name("NAME", name)
+    completion.check_name("--type", type)
+    completion.check_name("--queue", queue)
+    now = world(context).now()
+    fields = plain_options(
+        timeout=times.seconds("--attempt-timeout", attempt_timeout),
+        expires_in=times.seconds("--expires-in", expires_in),
+    )
+    sent = payloads.read(payload, type, None)
+    with connect(context, common) as client:
+        done = client.set_cron(
+            name, expression, type, sent.data, tz=tz, queue=queue, **read(SCHEDULE, said, now=now), **fields
+        )
+    following = ", ".join(_local(done, epoch) for epoch in done.next)
+    _changed(common.output, done, f"{name} runs at {following}" if following else f"{name} has no more runs")
+    if done.paused is not None:
+        say(f"{name} is {_paused(done)}; {command('tq cron resume {}', name)} ends it")
+
+
+@reports_errors
+def remove(
+    context: typer.Context,
+    name: Name,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    common: Common = COMMON,
+) -> None:
+    """Remove a schedule.
+
+    Tasks that the schedule has already submitted are not affected. If an app defines the schedule in code, the next
+    worker that starts creates it again. Use tq cron pause to stop such a schedule.
+
+    Example: tq cron remove cleanup --yes
+    """
+    confirm(context, yes, f"Remove the schedule {name}?")
+    with connect(context, common) as client:
+        before = client.get_cron(name)
+        client.remove_cron(name)
+    _changed(common.output, before, f"{name} is removed")
+    if before.workers:
+        say(
+            f"{name} is in the code of {before.workers} running workers, and comes back with the next that starts; tq cron pause lasts"
+        )
+
+
+@reports_errors
+def pause(
+    context: typer.Context,
+    name: Name,
+    reason: Annotated[
+        str | None, typer.Option("--reason", "-r", metavar="TEXT", help="Reason for the pause, shown by tq cron.")
+    ] = None,
+    common: Common = COMMON,
+) -> None:
+    """Pause a schedule until you resume it.
+
+    The schedule stays paused even if its definition in the app's code changes.
+
+    Example: tq cron pause report --reason "holidays"
+    """
+    with connect(context, common) as client:
+        done = client.pause_cron(name, reason)
+    _changed(common.output, done, f"{name} is paused; {command('tq cron resume {}', name)} ends it")
+
+
+@reports_errors
+def resume(context: typer.Context, name: Name, common: Common = COMMON) -> None:
+    """Resume a paused schedule.
+
+    Runs that were missed while the schedule was paused are skipped.
+
+    Example: tq cron resume report
+    """
+    with connect(context, common) as client:
+        done = client.resume_cron(name)
+    following = _local(done, done.next[0]) if done.next else "no time any more"
+    _changed(common.output, done, f"{name} runs next at {following}")
+
+
+@reports_errors
+def run(context: typer.Context, name: Name, common: Common = COMMON) -> None:
+    """Submit a schedule's task now and print the task ID.
+
+    The time of the next scheduled run does not change.
+
+    Example: tq cron run report
+    """
+    with connect(context, common) as client:
+        id = client.run_cron(name)
+    if common.output is Format.TABLE:
+        echo(id)
+    else:
+        render.document({"id": id}, common.output)
+
+
+def _changed(output: Format, done: Any, said: str) -> None:
+    if output is Format.TABLE:
+        echo_line(said)
+    else:
+        render.document(_plain(done), output)
+
+
+# ---- the code of an app --------------------------------------------------------------------------------
+
+
+@reports_errors
+def sync(
+    context: typer.Context,
+    module: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODULE[:APP]",
+            help="Python module that defines the app, optionally followed by the app's variable name.",
+        ),
+    ],
+    prune: Annotated[
+        bool,
+        typer.Option(
+            "--prune",
+            help="Remove schedules that were defined in code but that neither this app nor any running worker "
+            "still defines.",
+        ),
+    ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show which schedules --prune would remove, without changing anything.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    brokers: Brokers = None,
+    verbose: Verbose = False,
+    timeout: Timeout = 30.0,
+) -> None:
+    """Register an app's schedules without starting a worker.
+
+    With --prune, the command also removes schedules that are no longer defined in code.
+
+    Example: tq cron sync mail:app --prune
+    """
+    import tq.worker.run
+
+    app = tq.worker.life.loading.load_told(app_path.name(module)).app
+    if not hasattr(app, "crons"):
+        fail(f"{module} has no tq.App")
+    specs = app.crons
+    names = {spec.name for spec in specs}
+    with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
+        if specs and not dry_run:
+            with client.register_worker(app.handlers.types, app.queues, name="tq-cron-sync") as session:
+                for spec, error in zip(specs, session.declare_crons(specs), strict=True):
+                    if error is not None:
+                        fail(f"{spec.name}: {error.message}")
+            echo_line(f"declared: {', '.join(sorted(names))}")
+        if not prune:
+            return
+        left = [one.name for one in client.crons() if not one.by_hand and not one.workers and one.name not in names]
+        if dry_run or not left:
+            echo_line(f"would remove: {', '.join(left)}" if left else "nothing to remove")
+            return
+        confirm(context, yes, one_line(f"Remove {', '.join(left)}?"))
+        for name in left:
+            try:
+                client.remove_cron(name)
+            except NotFound:
+                continue  # somebody else was faster
+        echo_line(f"removed: {', '.join(left)}")

@@ -1,0 +1,274 @@
+"""``tq dev``: all that is needed to try something, in one command."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tq import limits
+from tq.cli import times
+from tq.cli.base import new_client, reports_errors, world
+from tq.cli.commands.events import extra_words
+from tq.cli.console import echo, safe
+from tq.cli.numbers import whole
+from tq.cli.options import app_path, completion
+from tq.cli.output import render
+from tq.errors import ConfigError, TqError
+
+if TYPE_CHECKING:
+    from tq.client.models import TaskEvent
+    from tq.client.sync_client import Client
+    from tq.devserver.run import Places
+
+COLOURS = {"dev": typer.colors.GREEN, "tasks": typer.colors.YELLOW, "worker": typer.colors.CYAN}
+BROKER_COLOUR = typer.colors.MAGENTA
+SIZES = (1, 3, 5, 7)
+
+
+def add(app: typer.Typer) -> None:
+    app.command("dev", short_help="Run a broker and a worker for local development.")(run)
+
+
+@reports_errors
+def run(
+    context: typer.Context,
+    module: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODULE[:APP]",
+            help="Python module that defines your tasks, optionally followed by the app's variable name.",
+        ),
+    ] = "tq.samples",
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data",
+            metavar="DIR",
+            help="Directory in which to keep the broker's data between runs. [default: a temporary directory]",
+        ),
+    ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            "--listen",
+            metavar="HOST:PORT",
+            help="Address that the broker listens on. With --nodes, give a comma-separated address for each "
+            "broker. [default: 127.0.0.1:7379, or a free port]",
+        ),
+    ] = None,
+    metrics: Annotated[
+        str | None,
+        typer.Option(
+            "--metrics",
+            metavar="HOST:PORT",
+            help="Address for the /metrics and /health endpoints, in the same format as --listen.",
+        ),
+    ] = None,
+    http: Annotated[
+        str | None,
+        typer.Option("--http", metavar="HOST:PORT", help="Address for the web UI, in the same format as --listen."),
+    ] = None,
+    concurrency: Annotated[
+        int,
+        typer.Option(
+            "--concurrency",
+            "-c",
+            metavar="N",
+            parser=whole(1, limits.SESSION_TASKS_MAX),
+            help="Maximum number of tasks that the worker runs concurrently.",
+        ),
+    ] = limits.WORKER_CONCURRENCY_DEFAULT,
+    queues: Annotated[
+        str | None,
+        typer.Option(
+            "--queues",
+            "-q",
+            metavar="A,B",
+            help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
+            "app's tasks]",
+        ),
+    ] = None,
+    reload: Annotated[
+        bool, typer.Option("--reload/--no-reload", help="Restart the worker when your code changes.")
+    ] = True,
+    log_level: Annotated[
+        str,
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=completion.LOG_LEVELS,
+        ),
+    ] = "info",
+    log_format: Annotated[
+        str,
+        typer.Option(
+            "--log-format",
+            metavar="text|json",
+            help="Log format.",
+            envvar="TQ_LOG__FORMAT",
+            show_envvar=False,
+            autocompletion=completion.LOG_FORMATS,
+        ),
+    ] = "text",
+    nodes: Annotated[
+        int,
+        typer.Option(
+            "--nodes", metavar="N", parser=whole(), help="Number of brokers to run as a cluster: 1, 3, 5 or 7."
+        ),
+    ] = 1,
+    kill: Annotated[
+        str | None,
+        typer.Option(
+            "--kill",
+            metavar="NODE|leader",
+            help="Kill a node of a running tq dev cluster with SIGKILL, to test failover.",
+        ),
+    ] = None,
+    start: Annotated[
+        str | None,
+        typer.Option(
+            "--start", metavar="NODE|all", help="Restart one or all of the nodes that you stopped with --kill."
+        ),
+    ] = None,
+) -> None:
+    """Run a broker and a worker for local development, until you press Ctrl-C. No configuration is needed.
+
+    The command prints a line for each finished task, and restarts the worker when your code changes. Data is discarded
+    on exit unless you use --data. The startup output shows how to submit a task from another terminal.
+
+    To try failover, start a cluster with --nodes 3, and then run tq dev --kill leader in another terminal.
+
+    Example: tq dev
+
+    Example: tq dev mail.tasks:app --data ./dev-data
+
+    Example: tq dev --nodes 3
+
+    Example: tq dev --kill leader
+    """
+    from tq.config import at_home
+    from tq.devserver.run import Helpers, Plan, main, order
+    from tq.observability import log_setup
+
+    if kill is not None or start is not None:
+        if kill is not None and start is not None:
+            raise typer.BadParameter("give --kill or --start, not both")
+        brokers = listen or os.environ.get("TQ_BROKERS") or f"127.0.0.1:{limits.PORT_CLIENT}"
+        echo(order(brokers, "start" if kill is None else "kill", (kill or start or "").strip().lower()))
+        return
+    if nodes not in SIZES:
+        raise typer.BadParameter(f"{nodes}: one of {', '.join(map(str, SIZES))}", param_hint="--nodes")
+    data = None if data is None else Path(at_home(str(data), Path()))
+    if data is not None and nodes == 1 and os.path.exists(data / "n1.toml"):
+        raise typer.BadParameter(f"{data} has the data of a cluster: add --nodes", param_hint="--data")
+
+    for variable in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
+        os.environ.pop(variable, None)  # its brokers know no keys, and speak plain text
+    log_format = os.environ["TQ_LOG__FORMAT"] = log_format.lower()
+    plan = Plan(
+        app_path.name(module), listen, data, concurrency, queues, reload, log_level.lower(), nodes, metrics, http, log_format
+    )  # fmt: skip
+    log_setup.configure("info", log_format)
+    is_coloured = world(context).has_colour()
+
+    def say(who: str, line: str) -> None:
+        if log_format == "json":
+            log_setup.pass_on(who, line)
+            return
+        prefix = f"{who:<6} |"
+        colour = COLOURS.get(who, BROKER_COLOUR)
+        echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {safe(line)}", err=True, is_drawn=True)
+
+    helpers = Helpers(configure, lambda brokers: follow(brokers, lambda line: say("tasks", line)))
+    raise typer.Exit(main(plan, os.environ, say, helpers))
+
+
+def configure(folder: Path, places: Sequence[Places]) -> None:
+    """The files of a cluster. Secret and data of an earlier run in this folder stay. Raises ConfigError."""
+    from tq.cli.provisioning import node_files
+    from tq.system import RealRandom
+
+    if os.path.exists(folder / "store"):
+        raise ConfigError(f"{folder} has the data of a single broker: take another folder for a cluster")
+    group = [node_files.Node(place.name, place.listen, place.peer, place.metrics) for place in places]
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
+        for node in group:
+            (folder / node.file).write_text(node_files.text(node, group, "dev"), encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+
+
+# ---- a line for each task that ends ---------------------------------------------------------------------
+
+LINES_A_SECOND = 20
+STARTED_MAX = 10_000
+SHOWN = ("completed", "failed", "timed_out", "crashed", "cancelled", "expired", "skipped", "dead")
+
+
+def follow(brokers: str, tell: Callable[[str], None]) -> Callable[[], None]:
+    """Tell from now on, on a thread, which tasks end. Returns what stops that."""
+    client = new_client(brokers, REQUEST_S)
+    thread = threading.Thread(target=_follow, args=(client, Ends(tell)), name="tq-dev-tasks", daemon=True)
+    thread.start()
+
+    def stop() -> None:
+        client.close()
+        thread.join(REQUEST_S)
+
+    return stop
+
+
+REQUEST_S = 2.0
+
+
+def _follow(client: Client, ends: Ends) -> None:
+    try:
+        with client.events(timeout=REQUEST_S) as happened:
+            while not happened.closed:
+                for event in happened:
+                    ends.add(event)
+                ends.flush()
+    except TqError:
+        pass  # it was stopped; all that matters is said by others
+
+
+class Ends:
+    """Makes lines of events, and no more than a terminal and its reader bear."""
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        self._tell = tell
+        self._started: dict[str, float] = {}
+        self._second = 0
+        self._lines = 0
+
+    def add(self, event: TaskEvent) -> None:
+        if event.kind == "started":
+            self._started[event.id] = event.time
+            if len(self._started) > STARTED_MAX:
+                del self._started[next(iter(self._started))]
+        if event.kind not in SHOWN:
+            return
+        begun = self._started.pop(event.id, None)
+        if int(event.time) != self._second:
+            self.flush()
+            self._second = int(event.time)
+        self._lines += 1
+        if self._lines <= LINES_A_SECOND:
+            took = "" if begun is None else f" after {times.span(event.time - begun)}"
+            more = extra_words(event, render.cell("extra", event.extra))
+            what = event.kind.replace("_", " ")
+            self._tell(safe(f"{event.type} {what}{took}{f': {more}' if more else ''}  {event.id}").replace("\n", " "))
+
+    def flush(self) -> None:
+        """Say how many had no line."""
+        if self._lines > LINES_A_SECOND:
+            self._tell(f"and {self._lines - LINES_A_SECOND:,} more in that second")
+        self._lines = 0

@@ -1,0 +1,183 @@
+"""``tq doctor``: what is wrong with a node and its cluster, and what to do."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import attrs
+import typer
+
+from tq.cli.address_check import address_problem
+from tq.cli.base import COMMON, FAILED, Common, Format, connect, reports_errors, world
+from tq.cli.commands.cluster import IN_HEADLINE, headline, problems, to_type
+from tq.cli.commands.config import read_as_broker
+from tq.cli.console import safe, say
+from tq.cli.options import completion
+from tq.cli.output import render
+from tq.cli.provisioning.node_access import reach
+from tq.cli.wait_ready import Status, uniform
+from tq.errors import BrokerUnavailable, ConfigError, TqError
+from tq.util.shell_quote import command as typed
+
+if TYPE_CHECKING:
+    from tq.config import Config
+
+COLUMNS = ("node", "about", "state", "text")
+
+Row = dict[str, Any]
+
+
+def add(app: typer.Typer) -> None:
+    app.command("doctor", short_help="Diagnose problems with a node and its cluster.")(doctor)
+
+
+@reports_errors
+def doctor(
+    context: typer.Context,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Configuration file of the node on this machine. Without it, only the cluster checks run.",
+            autocompletion=completion.files,
+        ),
+    ] = None,
+    deep: Annotated[
+        bool,
+        typer.Option(
+            "--deep",
+            help="Also scan the node's entire store for corruption, which takes about a minute per 1.5 GB. Stop "
+            "the node's broker first.",
+        ),
+    ] = False,
+    common: Common = COMMON,
+) -> None:
+    """Diagnose problems with a node and its cluster, and suggest how to fix them.
+
+    The node checks (with --config) cover the configuration, certificates, resource limits, disk space, disk sync speed
+    and log corruption. They work even if the broker is stopped. The cluster checks cover unreachable or lagging nodes,
+    clocks, disks and versions.
+
+    The exit code is 1 if the command finds a problem.
+
+    Example: tq doctor --config n1.toml
+    """
+    here = world(context)
+    found: list[Row] = []
+    me = None
+    if config is not None:
+        settings, rows = _of_node(config, deep)
+        me = None if settings is None else settings.node.id
+        found += rows
+        if settings is not None and common.brokers is None:
+            nodes = [peer.client for peer in settings.cluster.peers] or [settings.client_address]
+            common = attrs.evolve(common, brokers=reach(here, settings, nodes))
+    check_address = partial(address_problem, context, common)
+    if config is None or common.brokers or here.environ.get("TQ_BROKERS"):  # else nobody knows where it is
+        with connect(context, common) as client:
+            found += _of_cluster(client, me, check_address)
+    if found[-1]["about"] == "forming":  # each node knows only for whom it waits itself
+        found.pop()
+        for address in (common.brokers or "").split(","):
+            with connect(context, attrs.evolve(common, brokers=address or None)) as client:
+                found += _of_cluster(client, me, check_address)
+    wrong = sum(1 for row in found if row["state"] == "wrong")
+    if common.output is Format.TABLE:
+        for row in found:
+            mark = render.painted(here, "WRONG", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<5}"
+            place = f"{row['node']}: {row['about']}: " if row["node"] else ""
+            render.tell(here, f"{mark} {place}{safe(row['text'])}")
+        say(f"{wrong or 'nothing'} wrong")
+    else:
+        render.document({"wrong": wrong, "findings": found}, common.output)
+    if wrong:
+        raise typer.Exit(FAILED)
+
+
+def _row(node: str | None, about: str, text: str, *, is_wrong: bool = False, well: str = "ok") -> Row:
+    """well: its state if it is not wrong; ``note`` of what can wait."""
+    return {"node": node, "about": about, "state": "wrong" if is_wrong else well, "text": text}
+
+
+def _of_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
+    """Its configuration, if it has a usable one, and what is found here."""
+    from tq.broker import doctor as broker_doctor
+    from tq.config import load
+    from tq.system import RealClock
+
+    warnings: list[str] = []
+    try:
+        settings = load(file, os.environ).config
+        read_as_broker(settings, warnings.append)
+    except ConfigError as error:
+        return None, [_row(None, "configuration", error.message, is_wrong=True)]
+    node = settings.node.id
+    rows = [_row(node, "configuration", "a broker can start with it")]
+    rows += [_row(node, "configuration", text, is_wrong=True) for text in warnings]
+    for finding in broker_doctor.look(settings, RealClock(), is_deep=is_deep):
+        if finding.text in warnings:
+            continue
+        rows.append(_row(node, finding.about, finding.text, is_wrong=finding.is_wrong))
+    return settings, rows
+
+
+def _of_cluster(client: Any, me: str | None, check_address: Callable[[Status, str], str | None]) -> Iterator[Row]:
+    """Examine the cluster, and the membership and the announced address of ``me``, the node on this machine."""
+    from tq.observability.node_diagnostics import newcomers, rejection
+
+    try:
+        status = uniform(client.cluster_status())
+    except TqError as error:  # such as a key that it asks for; what was found on this machine is told all the same
+        text = error.message
+        if isinstance(error, BrokerUnavailable):
+            text += f"{'' if text.endswith('?') else '.'} Start it: tq broker --config FILE"
+        yield _row(None, "cluster", text, is_wrong=True)
+        return
+    nodes, cluster = status["nodes"], status["cluster"]
+    if cluster.get("waits"):
+        yield _row(None, "forming", headline(status), is_wrong=True)
+        return
+    is_short = len(nodes) > 1 and not status["may_lose"]
+    yield _row(None, "cluster", headline(status), is_wrong=not cluster.get("leader") or is_short)
+    found = problems(client, status)
+    troubled = {problem.about for problem in found}
+    for node in nodes:
+        if node["id"] not in troubled:
+            yield _row(node["id"], "status", f"{node['role']}, {node.get('lag') or 'no'} entries behind")
+    names = {node["id"] for node in nodes}
+    if me not in (None, *names, *(node["id"] for node in newcomers(status))):
+        text = rejection(status, str(me)) or (
+            f"is no node of this cluster, and does not wait to be added: start its broker, then {typed('tq cluster add {}', me)}"
+            ". If it runs, its log says why it is not heard, as with another secret"
+        )
+        yield _row(me, "status", text, is_wrong=True)
+    if me is not None and (wrong_address := check_address(status, me)):
+        yield _row(me, "address", wrong_address, is_wrong=True)
+    for problem in found:
+        if problem.code in IN_HEADLINE:
+            continue
+        about_node = problem.about in names
+        text = (
+            problem.text + to_type(problem) if about_node else "; ".join(filter(None, [str(problem), problem.command]))
+        )
+        yield _row(
+            problem.about if about_node else None, "status" if about_node else problem.code.replace("_", " "), text,
+            is_wrong=about_node or not problem.about or problem.urgency == "now", well="note",
+        )  # fmt: skip
+    yield from _of_schedules(client)
+
+
+def _of_schedules(client: Any) -> Iterator[Row]:
+    """Those that an older version took, though they do not do what they say."""
+    try:
+        crons = client.crons()
+    except TqError:  # the key may not see them
+        return
+    for one in crons:
+        if one.fault is not None:
+            yield _row(None, "schedule", f"{one.name} is {one.expression!r}: {one.fault}", well="note")

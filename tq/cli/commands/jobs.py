@@ -1,0 +1,131 @@
+"""``tq jobs``: retries, purges and cancels of many tasks, as the broker does them in the background."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import (
+    COMMON,
+    Common,
+    Every,
+    Format,
+    Watch,
+    World,
+    connect,
+    every_seconds,
+    is_listing,
+    reports_errors,
+    world,
+)
+from tq.cli.console import echo, say
+from tq.cli.numbers import whole
+from tq.cli.options.filters import TIMES, bare_id
+from tq.cli.output import render
+from tq.cli.output.watch import look
+from tq.errors import NotFound
+
+COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "tasks", "started_at", "ended_at")
+SHOWN = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")
+OPTIONS = {name: option.replace("_", "-") for option, name in TIMES.items()}
+"""What moments are called on the command line."""
+Id = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, or a unique prefix of it.")]
+Limit = Annotated[
+    int, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of jobs to list.")
+]
+
+
+def add(app: typer.Typer) -> None:
+    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
+    group.callback()(jobs)
+    group.command("list", hidden=True)(jobs)
+    group.command("show")(show_job)
+    group.command("stop")(stop)
+    app.add_typer(group, name="jobs", short_help="List or stop bulk retry, purge and cancel operations.")
+
+
+@reports_errors
+def jobs(
+    context: typer.Context,
+    limit: Limit = 20,
+    watch: Watch = False,
+    every: Every = None,
+    common: Common = COMMON,
+) -> None:
+    """List and manage bulk operations (jobs).
+
+    When you run tq retry, tq purge or tq cancel with a filter, the broker does the work as a background job. Without a
+    subcommand, this lists running jobs, followed by recently finished jobs.
+
+    Example: tq jobs --watch
+    """
+    if not is_listing(context):
+        return
+    here = world(context)
+    every_s = every_seconds(watch, every)
+    with connect(context, common) as client:
+        look(
+            here, common.output, every_s, lambda: client.jobs(limit=limit), lambda found: [render.plain(job) for job in found],
+            lambda found, lines_max: _draw(here, [render.plain(job) for job in found], lines_max),
+        )  # fmt: skip
+
+
+@reports_errors
+def show_job(context: typer.Context, id: Id, common: Common = COMMON) -> None:
+    """Show the progress or outcome of a bulk operation.
+
+    Example: tq jobs show 0192f3c4
+    """
+    with connect(context, common) as client:
+        job = client.get_job(_full_id(client, id))
+    found = render.plain(job)
+    render.record(world(context), common.output, _row(found) if common.output is Format.TABLE else found)
+
+
+@reports_errors
+def stop(context: typer.Context, id: Id, common: Common = COMMON) -> None:
+    """Stop a bulk operation.
+
+    Changes that the job has already made are not undone. The remaining tasks are left unchanged.
+
+    Example: tq jobs stop 0192f3c4
+    """
+    with connect(context, common) as client:
+        job = client.stop_job(_full_id(client, id))
+    if common.output is Format.TABLE:
+        was_over = "" if job.end in ("stopped", None) else f" was over before ({job.end})"
+        echo(f"{job.verb} {job.operation}{was_over or ' is stopped'}: {job.done:,} tasks done")
+    else:
+        render.document(render.plain(job), common.output)
+
+
+def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None) -> None:
+    if found or not here.is_terminal():
+        render.rows(here, Format.TABLE, [_row(job) for job in found], COLUMNS, SHOWN, lines_max)
+    if not found:
+        say("there are no jobs: tq retry, purge or cancel with a filter begins one")
+
+
+def _row(job: dict[str, Any]) -> dict[str, Any]:
+    return {**job, "state": job["end"] or "running", "tasks": _typed(job["filter"])}
+
+
+def _typed(asked: dict[str, Any]) -> str:
+    """A filter as one would type it, without the dashes."""
+    parts = []
+    for name, value in asked.items():
+        text = times.moment(value) if name in OPTIONS else ",".join(value) if isinstance(value, list) else value
+        parts.append(f"{OPTIONS.get(name, name.removesuffix('_prefix'))} {text}")
+    return ", ".join(parts) or "all"
+
+
+def _full_id(client: Any, text: str) -> str:
+    digits = bare_id(text).replace("-", "").lower()
+    if len(digits) == 32:
+        return bare_id(text)
+    found = [job.operation for job in client.jobs() if digits and job.operation.replace("-", "").startswith(digits)]
+    if len(found) != 1:
+        raise NotFound(f"{'several jobs begin' if found else 'no job begins'} with {text!r}; see tq jobs")
+    return str(found[0])

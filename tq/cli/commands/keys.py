@@ -1,0 +1,349 @@
+"""``tq keys``: who has a key, and what it may do. ``tq audit``: who changed what."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from tq.auth.permissions import ROLES
+from tq.cli import times
+from tq.cli.base import COMMON, Common, Format, confirm, connect, fail, is_listing, reports_errors, world
+from tq.cli.console import echo, echo_line, say
+from tq.cli.options import completion
+from tq.cli.options.from_records import read, with_fields
+from tq.cli.output import render
+from tq.model.admin_options import KEY
+from tq.util import atomic_write, user_files
+from tq.util.redact import id_of
+
+if TYPE_CHECKING:
+    from tq.auth.api_keys import ApiKey
+
+LIST_COLUMNS = ("name", "role", "queues", "id", "expires_at", "used_at", "ended", "rate", "by", "created_at")
+AUDIT_COLUMNS = ("changed_at", "by", "what", "facts", "outcome", "address")
+
+Key = Annotated[
+    str,
+    typer.Argument(
+        metavar="KEY", help="Name or ID of the API key. If a key has leaked, you can also pass the key itself."
+    ),
+]
+KeyFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--key-file",
+        metavar="FILE",
+        help="Write the API key to this file, readable only by its owner. [default: standard output]",
+    ),
+]
+
+
+def add(app: typer.Typer) -> None:
+    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
+    group.callback()(keys)
+    group.command("list", hidden=True)(keys)
+    group.command("create")(create)
+    group.command("new")(new)
+    group.command("rotate")(rotate)
+    group.command("revoke")(revoke)
+    app.add_typer(group, name="keys", short_help="List, create, rotate and revoke API keys.")
+    app.command("audit", short_help="Show the audit log.")(audit)
+
+
+# ---- list ----------------------------------------------------------------------------------------------
+
+
+@reports_errors
+def keys(
+    context: typer.Context,
+    all_: Annotated[bool, typer.Option("--all", "-a", help="Include expired and revoked keys.")] = False,
+    common: Common = COMMON,
+) -> None:
+    """List and manage API keys.
+
+    Without a subcommand, this lists the cluster's active API keys.
+
+    Example: tq keys
+
+    Example: tq keys create --name ci --queue 'mail.*' --key-file ci.key
+    """
+    if not is_listing(context):
+        return
+    with connect(context, common) as client:
+        found = [key for key in client.list_keys() if all_ or key.ended_at is None]
+    if common.output is not Format.TABLE:
+        render.document([_plain(key) for key in found], common.output)
+        return
+    here = world(context)
+    if found or not here.is_terminal():
+        render.rows(here, common.output, [_plain(key) for key in found], LIST_COLUMNS, LIST_COLUMNS)
+    if not found:
+        say("there are no keys: tq keys create makes one")
+
+
+def _plain(key: Any) -> dict[str, Any]:
+    row = render.plain(key)
+    if row["key"] is None:
+        del row["key"]
+    ended = None if key.ended_at is None else "revoked" if key.revoked else "expired"
+    return {**row, "role": key.role, "ended": ended}
+
+
+# ---- change --------------------------------------------------------------------------------------------
+
+
+@reports_errors
+@with_fields(KEY)
+def create(
+    context: typer.Context,
+    name: Annotated[str, typer.Option("--name", "-n", metavar="NAME", help="Human-readable name of the API key.")],
+    role: Annotated[
+        str,
+        typer.Option(
+            "--role",
+            metavar="|".join(ROLES),
+            help="The key's permissions: app (submit and read tasks), worker (run and submit tasks), viewer (read "
+            "only), operator (app permissions, plus operations such as pausing queues) or admin (everything).",
+        ),
+    ] = "app",
+    said: Any = None,
+    key_file: KeyFile = None,
+    common: Common = COMMON,
+) -> None:
+    """Create an API key.
+
+    With --key-file, you can safely repeat the command. If the file already contains a key, the command registers that
+    key instead of generating a new one.
+
+    Example: tq keys create --name ci --key-file ci.key --expires 90d
+    """
+    from tq.auth import api_keys
+    from tq.system import RealRandom
+
+    completion.check_name("--name", name)
+    if role not in ROLES:
+        raise typer.BadParameter(f"{role!r}: must be {', '.join(ROLES)}", param_hint="--role")
+    limits = read(KEY, said, {"rate": _a_second})
+    with connect(context, common) as client:
+        text = None
+        if key_file is not None:
+            text = _chosen(key_file)
+            written = () if text is not None else _read(key_file)
+            if text is None:
+                text = written[0].text if written else api_keys.new(RealRandom()).text
+                if not written:  # before it is registered: nobody could look it up again
+                    _write(key_file, text)
+        made = client.create_key(name, role, key=text, **limits)
+    _made(made, key_file, common.output)
+
+
+@reports_errors
+def new(
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File to write the API key to. It is readable only by its owner.")
+    ],
+) -> None:
+    """Generate an admin API key without contacting a cluster.
+
+    Use this command to create a cluster's first key. Then set auth.admin_key_file to the file on each node.
+
+    Example: tq keys new admin.key
+    """
+    from tq.auth import api_keys
+    from tq.system import RealRandom
+
+    if file.exists():
+        fail(f"{file} already exists, and was not changed")
+    _write(file, api_keys.new(RealRandom()).text)
+    echo(f'{file}: write admin_key_file = "{file.name}" below [auth] of each node, with this file beside it')
+
+
+@reports_errors
+def rotate(
+    context: typer.Context,
+    key: Key,
+    keep: Annotated[
+        str,
+        typer.Option(
+            "--keep", metavar="DURATION", help="How long the old secret remains valid. Use 0 if it has leaked."
+        ),
+    ] = "1d",
+    key_file: KeyFile = None,
+    common: Common = COMMON,
+) -> None:
+    """Replace an API key's secret.
+
+    The old secret remains valid for the --keep period, so that you can update clients without downtime.
+
+    Example: tq keys rotate ci --keep 1d --key-file ci.key
+    """
+    kept = times.seconds("--keep", keep)
+    with connect(context, common) as client:
+        secret = None if key_file is None else _second(client, key, key_file)
+        made = client.rotate_key(key, keep=kept or 0, secret=secret)
+        if key_file is not None:
+            _write(key_file, made.key)
+    _made(made, key_file, common.output)
+
+
+def _second(client: Any, key: str, file: Path) -> str:
+    """A new secret, written behind the old one before anybody knows it: clients show the first, and
+    nothing is lost if this is interrupted."""
+    from tq.auth import api_keys
+    from tq.client.operations.api_keys import living
+    from tq.system import RealRandom
+
+    id = living(client.list_keys(), key).id
+    old = _read(file)
+    if old and old[0].id != id:
+        fail(f"{file} holds another key: nothing was done")
+    if len(old) > 1 and old[1].id == id:
+        return old[1].text  # of the last time
+    new = api_keys.new(RealRandom(), id)
+    _write(file, *[one.text for one in old[:1]], new.text)
+    return new.text
+
+
+@reports_errors
+def revoke(
+    context: typer.Context,
+    key: Key,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    common: Common = COMMON,
+) -> None:
+    """Revoke an API key immediately.
+
+    Connections that use the key are closed. Tasks that were running on workers with this key return to their queues.
+
+    Example: tq keys revoke ci
+    """
+    key = id_of(key)
+    confirm(context, yes, f"Revoke {key}? Whoever has it is disconnected.")
+    with connect(context, common) as client:
+        ended = client.revoke_key(key)
+    if common.output is Format.TABLE:
+        echo_line(f"{ended.name} ({ended.id}) is revoked")
+    else:
+        render.document(_plain(ended), common.output)
+
+
+def _made(made: Any, key_file: Path | None, output: Format) -> None:
+    """The key alone on standard output, so that it can be piped; and only if it is written nowhere else."""
+    row = _plain(made)
+    if key_file is not None:
+        del row["key"]
+    if output is not Format.TABLE:
+        render.document(row, output)
+    elif key_file is None:
+        say(f"{made.name} ({made.role}): keep this key, it cannot be shown again")
+        echo(made.key)
+    else:
+        echo_line(f"{made.name} ({made.role}): the key is in {key_file}")
+
+
+def _a_second(rate: str | None) -> int | None:
+    if rate is None:
+        return None
+    number, _slash, unit = rate.strip().partition("/")
+    if unit not in ("", "s") or not number.isascii() or not number.isdecimal():
+        raise typer.BadParameter(f"{rate!r}: write it as 500/s", param_hint="--rate")
+    return int(number)
+
+
+def _chosen(file: Path) -> str | None:
+    """NAME:SECRET, where a person chose the secret in the file; it is only
+    registered. None: there is no such thing in it."""
+    from tq.auth.passwords import parse
+
+    text = _text(file).strip()
+    return text if parse(text) is not None else None
+
+
+def _read(file: Path) -> tuple[ApiKey, ...]:
+    """The keys in the file; none: there is no file."""
+    from tq.auth.api_keys import parse_file
+
+    return parse_file(_text(file)) if file.exists() else ()
+
+
+def _text(file: Path) -> str:
+    """Empty: there is no file."""
+    try:
+        return user_files.text(file)
+    except FileNotFoundError:
+        return ""
+    except (OSError, ValueError) as error:
+        fail(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}")
+
+
+def _write(file: Path, *keys: str) -> None:
+    try:
+        atomic_write.replace(file, "".join(f"{key}\n" for key in keys).encode())
+    except OSError as error:
+        fail(f"{file} cannot be written: {error.strerror}")
+
+
+# ---- audit ---------------------------------------------------------------------------------------------
+
+
+@reports_errors
+def audit(
+    context: typer.Context,
+    by: Annotated[
+        str | None,
+        typer.Option("--by", metavar="NAME", help="Show only changes made with the API key that has this name."),
+    ] = None,
+    what: Annotated[
+        str | None,
+        typer.Option(
+            "--what",
+            metavar="CHANGE",
+            help="Show only this kind of change, such as queue.set. A prefix, such as key, matches several kinds.",
+        ),
+    ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            "--since",
+            metavar="DURATION|TIME",
+            help="Show only changes since this time. Give a duration, such as 2d for two days ago, or an ISO 8601 "
+            "timestamp.",
+        ),
+    ] = None,
+    limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Maximum number of entries to show.")] = 100,
+    common: Common = COMMON,
+) -> None:
+    """Show the audit log: who made each change, when, and from which address.
+
+    The newest entries come first. The cluster starts recording changes when its first API key is created.
+
+    Example: tq audit --since 2d --what key
+    """
+    here = world(context)
+    since_s = times.past("--since", since, here.now())
+    with connect(context, common) as client:
+        found = client.audit(by=by, what=what, since=since_s, limit=limit)
+    if common.output is not Format.TABLE:
+        render.document([render.plain(change) for change in found], common.output)
+        return
+    rows = [
+        {
+            **render.plain(change),
+            "facts": _words(change.facts),
+            "outcome": change.outcome or None,
+            "by": change.by or "-",
+        }
+        for change in found
+    ]
+    if rows or not here.is_terminal():
+        render.rows(here, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
+    if not rows:
+        say("no changes match")
+
+
+def _words(facts: dict[str, Any]) -> str:
+    return " ".join(
+        f"{name}={','.join(map(str, value)) if isinstance(value, list) else value}" for name, value in facts.items()
+    )

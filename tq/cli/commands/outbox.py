@@ -1,0 +1,104 @@
+"""``tq outbox``: the relay between a table of a database and the brokers."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tq.cli.base import COMMON, Common, Format, Yes, confirm, connect, reports_errors
+from tq.cli.console import echo
+from tq.cli.options.completion import LOG_FORMATS, LOG_LEVELS
+from tq.cli.output import render
+from tq.errors import ConfigError
+
+
+def add(app: typer.Typer) -> None:
+    # The command rejects extra arguments itself, because the parser's message would quote a password in them.
+    settings = {"allow_extra_args": True}
+    app.command(
+        "outbox", short_help="Relay tasks from a transactional outbox to the brokers.", context_settings=settings
+    )(outbox)
+
+
+@reports_errors
+def outbox(
+    context: typer.Context,
+    database: Annotated[
+        str,
+        typer.Argument(
+            envvar="DATABASE_URL",
+            metavar="DATABASE",
+            help="Database URL: postgresql://USER@HOST/NAME or sqlite:///FILE.",
+        ),
+    ],
+    create: Annotated[bool, typer.Option("--create", help="Create the outbox tables and exit.")] = False,
+    once: Annotated[
+        bool, typer.Option("--once", help="Send the tasks that are currently in the outbox and exit.")
+    ] = False,
+    status: Annotated[
+        bool, typer.Option("--status", help="Show unsent tasks and tasks that the broker rejected, and exit.")
+    ] = False,
+    retry: Annotated[
+        str | None,
+        typer.Option(
+            "--retry", metavar="ROW|all", help="Mark one rejected row, or all of them, to be sent again, and exit."
+        ),
+    ] = None,
+    drop: Annotated[
+        str | None, typer.Option("--drop", metavar="ROW|all", help="Delete one rejected row, or all of them, and exit.")
+    ] = None,
+    yes: Yes = False,
+    log_level: Annotated[
+        str,
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=LOG_LEVELS,
+        ),
+    ] = "info",
+    log_format: Annotated[
+        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
+    ] = "text",
+    common: Common = COMMON,
+) -> None:
+    """Relay tasks from a database's transactional outbox table to the brokers.
+
+    The relay runs until it receives SIGTERM or you press Ctrl-C.
+
+    Example: tq outbox postgresql://shop@db/shop
+
+    Example: tq outbox sqlite:///shop.db --status
+    """
+    from tq.contrib.outbox import Relay, admin, create_tables
+    from tq.contrib.outbox.tables import open_database, shown
+
+    if context.args:
+        raise ConfigError("too many arguments: DATABASE must be one argument, such as postgresql://USER@HOST/NAME")
+    retry_row, drop_row = admin.row("--retry", retry), admin.row("--drop", drop)
+    actions = {"--create": create, "--once": once, "--status": status}
+    admin.check_options(actions | {"--retry": retry is not None, "--drop": drop is not None}, log_level, log_format)
+    found = open_database(database)
+    if create:
+        create_tables(database)
+        echo(f"{shown(database)} has an outbox")
+    elif status:
+        report = admin.report(found)
+        if common.output is Format.TABLE:
+            echo(report.text())
+        else:
+            render.document(render.plain(report), common.output)
+    elif retry_row is not None:
+        echo(f"to be sent again: {admin.retry(found, retry_row)}")
+    elif drop_row is not None:
+        which = "all rejected rows" if drop_row == admin.ALL else f"row {drop_row}"
+        confirm(context, yes, f"Delete {which}? The tasks will never run.")
+        echo(f"removed: {admin.drop(found, drop_row)}")
+    else:
+        with connect(context, common) as client:
+            relay = Relay(found, client)
+            if once:
+                relay.send()
+            else:
+                admin.serve(relay, log_level, log_format)

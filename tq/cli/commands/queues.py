@@ -1,0 +1,224 @@
+"""``tq queues``, and what can be set of a queue."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import (
+    COMMON,
+    Common,
+    Every,
+    Format,
+    Watch,
+    World,
+    connect,
+    every_seconds,
+    is_listing,
+    reports_errors,
+    world,
+)
+from tq.cli.console import echo_line, say
+from tq.cli.numbers import whole
+from tq.cli.options import completion
+from tq.cli.options.from_records import flag_of, with_fields
+from tq.cli.output import render
+from tq.cli.output.watch import look
+from tq.model.admin_options import QUEUE
+from tq.model.task_options import Duration, Field
+from tq.util.shell_quote import command
+
+NO_QUEUES = "No queues yet. A queue appears with its first task."
+DEFAULT_WORD = "default"
+"""In place of a value: what holds without a setting."""
+
+Name = Annotated[
+    str,
+    typer.Argument(metavar="QUEUE", help="Name of the queue.", autocompletion=completion.completes(completion.queues)),
+]
+
+
+def add(app: typer.Typer) -> None:
+    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
+    group.callback()(queues)
+    group.command("list", hidden=True)(queues)
+    group.command("pause")(pause)
+    group.command("resume")(resume)
+    group.command("set")(set_queue)
+    app.add_typer(group, name="queues", short_help="List, pause, resume and configure queues.")
+
+
+# ---- list ----------------------------------------------------------------------------------------------
+
+LIST_COLUMNS = (
+    "name", "pending_total", "running", "scheduled", "waiting", "completed", "dead", "paused", "max_length", "timeout",
+    "expires_in", "result_ttl", "retry", "finished_keep", "dead_keep", "concurrency", "rate", "key_concurrency", "key_rate", "wait_max",
+)  # fmt: skip
+LIST_SHOWN = (
+    "name", "pending_total", "running", "scheduled", "dead", "paused", "concurrency", "rate", "max_length", "waiting", "retry", "timeout",
+    "expires_in", "key_concurrency", "key_rate", "wait_max", "result_ttl", "finished_keep", "dead_keep", "completed",
+)  # fmt: skip
+DURATIONS = ("timeout", "expires_in", "result_ttl", "finished_keep", "dead_keep", "wait_max")
+PLAIN = ("max_length", "concurrency", "rate", "key_concurrency", "key_rate")
+
+
+@reports_errors
+def queues(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
+    """List and manage queues.
+
+    Without a subcommand, this lists each queue with its task counts and settings.
+
+    Example: tq queues
+
+    Example: tq queues --watch
+    """
+    if not is_listing(context):
+        return
+    here = world(context)
+    every_s = every_seconds(watch, every)
+    with connect(context, common) as client:
+        look(
+            here, common.output, every_s, client.queues, lambda found: [plain(queue) for queue in found],
+            lambda found, lines_max: _draw(here, found, lines_max),
+        )  # fmt: skip
+
+
+def plain(queue: Any) -> dict[str, Any]:
+    return {**render.plain(queue), "pending_total": queue.pending_total}
+
+
+def _draw(here: World, found: list[Any], lines_max: int | None) -> None:
+    rows = [{**plain(queue), **_settings(queue.settings)} for queue in found]
+    if rows or not here.is_terminal():
+        render.rows(here, Format.TABLE, rows, LIST_COLUMNS, LIST_SHOWN, lines_max)
+    if not rows:
+        say(NO_QUEUES)
+
+
+def _settings(settings: Any) -> dict[str, str]:
+    """In words; what has its default is left out."""
+    found = {}
+    for name in DURATIONS:
+        value = getattr(settings, name)
+        if value is not None:
+            found[name] = times.span(value)
+    found |= {name: f"{value}" for name in PLAIN if (value := getattr(settings, name)) is not None}
+    if settings.paused is not None:
+        reason = f": {settings.paused.reason}" if settings.paused.reason else ""
+        found["paused"] = f"by {settings.paused.by}{reason}"
+    retry = settings.retry
+    if retry is not None:
+        waits = f"{times.span(retry.backoff_base)} x{retry.factor:g} up to {times.span(retry.cap)}"
+        found["retry"] = f"{retry.max_attempts} attempts, {waits}"
+    return found
+
+
+# ---- change --------------------------------------------------------------------------------------------
+
+
+@reports_errors
+def pause(
+    context: typer.Context,
+    queue: Name,
+    reason: Annotated[
+        str | None,
+        typer.Option("--reason", "-r", metavar="TEXT", help="Reason for the pause, shown by tq queues and tq explain."),
+    ] = None,
+    common: Common = COMMON,
+) -> None:
+    """Pause a queue, so that workers receive no tasks from it.
+
+    Running tasks continue, and you can still submit new tasks.
+
+    Example: tq queues pause mail --reason "provider is down"
+    """
+    completion.check_name("QUEUE", queue)
+    with connect(context, common) as client:
+        doubt = completion.doubt(client, queue)
+        done = client.pause(queue, reason=reason)
+    _changed(world(context), common.output, done, f"{queue} is paused; {command('tq queues resume {}', queue)} ends it")
+    _doubted(doubt, "it is paused anyway")
+
+
+@reports_errors
+def resume(context: typer.Context, queue: Name, common: Common = COMMON) -> None:
+    """Resume a paused queue.
+
+    Example: tq queues resume mail
+    """
+    completion.check_name("QUEUE", queue)
+    with connect(context, common) as client:
+        before = next((found for found in client.queues() if found.name == queue), None)
+        was_paused = before is not None and before.settings.paused is not None
+        doubt = "" if was_paused else completion.doubt(client, queue)
+        done = client.resume(queue)
+    _changed(
+        world(context), common.output, done, f"{queue} {'is not paused any more' if was_paused else 'was not paused'}"
+    )
+    _doubted(doubt, "nothing was done")
+
+
+@reports_errors
+@with_fields(QUEUE)
+def set_queue(
+    context: typer.Context,
+    queue: Name,
+    said: Any = None,
+    common: Common = COMMON,
+) -> None:
+    """Change a queue's limits and task defaults.
+
+    Pass the value "default" to reset a setting. Changes to task defaults, such as --max-attempts, do not affect tasks
+    that were already submitted.
+
+    Example: tq queues set mail --max-length 10000 --max-attempts 8
+
+    Example: tq queues set mail --concurrency 8 --rate 100/s
+
+    Example: tq queues set mail --max-length default
+    """
+    settings = {field.name: _setting(field, said[field.name]) for field in QUEUE if said[field.name] is not None}
+    if not settings:
+        raise typer.BadParameter("name a setting, as in --max-length 10000; tq queues shows what is set")
+    completion.check_name("QUEUE", queue)
+    with connect(context, common) as client:
+        doubt = completion.doubt(client, queue)
+        done = client.set_queue(queue, **settings)
+    words = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _settings(done).items())
+    _changed(world(context), common.output, done, f"{queue}: {words or 'all settings are at their defaults'}")
+    _doubted(doubt, "it is set anyway")
+    if settings.get("max_length") == 0:
+        say(f"{queue} takes no tasks now; --max-length default removes the bound")
+
+
+def _setting(field: Field, text: str) -> Any:
+    """As the client takes it. Raises BadParameter."""
+    from tq.client.specs import Retry
+
+    if text.strip().lower() == DEFAULT_WORD:
+        return None
+    if isinstance(field.form, Duration):
+        return times.seconds(flag_of(field), text)
+    if field.value.startswith("RATE"):
+        return text.strip()
+    try:
+        count = whole()(text.strip())
+    except typer.BadParameter as error:
+        raise typer.BadParameter(f"{error.message}, or {DEFAULT_WORD}", param_hint=flag_of(field)) from None
+    return Retry(max_attempts=count) if field.name == "retry" else count
+
+
+def _doubted(doubt: str, what: str) -> None:
+    """A queue that nobody knows may be meant, or a slip."""
+    if doubt:
+        head, mark, hint = doubt.partition(";")
+        say(f"{head}: {what}{mark}{hint}")
+
+
+def _changed(here: World, output: Format, done: Any, said: str) -> None:
+    if output is Format.TABLE:
+        echo_line(said)
+    else:
+        render.document(render.plain(done), output)

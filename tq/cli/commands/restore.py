@@ -1,0 +1,181 @@
+"""``tq restore``: create a new cluster from a backup or from the data directory of a stopped node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Annotated
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import USAGE, fail, reports_errors
+from tq.cli.commands.backup import opened
+from tq.cli.console import echo, say
+from tq.cli.options import completion
+from tq.cli.provisioning.file_owner import as_owner
+from tq.errors import StorageFailed
+from tq.model.enums import listed
+
+if TYPE_CHECKING:
+    from tq.broker.offline.restore import Restored
+    from tq.config import Config, PeerEntry
+    from tq.system import RealDisk
+
+
+def add(app: typer.Typer) -> None:
+    app.command("restore", short_help="Create a new cluster from a backup.")(restore)
+
+
+@reports_errors
+def restore(
+    files: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="FILE",
+            help="Backup file, or - for standard input. Alternatively, the data directories of stopped nodes, of "
+            "which the most up-to-date is used.",
+            autocompletion=completion.files,
+            show_default=False,
+        ),
+    ],
+    config: Annotated[
+        Path,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Configuration file of the node to restore the data to.",
+            autocompletion=completion.files,
+        ),
+    ],
+    without_keys: Annotated[
+        bool, typer.Option("--without-keys", help="Do not restore the API keys of clients and workers.")
+    ] = False,
+) -> None:
+    """Create a new cluster from the backup in FILE.
+
+    First stop all remaining brokers of the old cluster. Then run this command on one node, before you start its
+    broker. Start the other nodes with empty data directories; they copy the state from this node.
+
+    Without a backup, give the remaining data directories of the old cluster instead. The node's own directory may be
+    one of them. The command uses the newest, which has every accepted task that any of them has.
+
+    A restore never overwrites data. If it fails, it leaves the data directory as it was. If it is killed, run it again.
+
+    Example: tq restore tq.backup --config n1.toml
+
+    Example: tq restore /var/lib/tq /mnt/broker2 --config /etc/tq/broker.toml
+    """
+    from tq.broker.run import open_disk
+    from tq.config import load
+
+    settings = load(config, os.environ).config
+    data_dir = settings.node.data_dir
+    if len(files) > 1 and (others := [file for file in files if not file.is_dir()]):
+        fail(f"{others[0]} is not a directory: give either one backup or only data directories", USAGE)
+    with nullcontext() if files[0].is_dir() else opened(files[0]) as stream, as_owner(data_dir):
+        disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
+        try:
+            done = _restore(stream or files, disk, settings.node.id, with_keys=not without_keys)
+        except OSError as error:
+            raise StorageFailed(
+                f"{error.filename or disk.root}: {error.strerror or error}; nothing was restored"
+            ) from error
+        finally:
+            disk.unlock()
+    _tell(done, settings)
+
+
+def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_keys: bool) -> Restored:
+    from tq.broker.offline import restore as offline_restore
+    from tq.broker.offline import stopped_node
+    from tq.system import RealClock, RealRandom
+
+    clock, random = RealClock(), RealRandom()
+    if not isinstance(source, list):
+        say(f"restoring the backup into {disk.root}")
+        return offline_restore.restore(disk, clock, random, node, source, with_keys=with_keys)
+    roots = [str(root) for root in source if not root.samefile(disk.root)]
+    own = None
+    with ExitStack() as stack:
+        if len(roots) < len(source):
+            if roots:
+                # A restored log has no term that could be compared with those of the old cluster.
+                offline_restore.check_not_restored(disk)
+                stopped_node.newest(roots, clock)  # Reject a wrong argument before any file is moved.
+            own = f"{disk.root}/{stack.enter_context(offline_restore.put_aside(disk, random, node))}"
+            roots.append(own)
+        if len(roots) > 1:
+            found = stopped_node.newest(roots, clock)
+            say(f"The newest first: {'; '.join(f'{root} has all up to {last}' for root, last in found.items())}")
+            roots = list(found)
+        say(f"restoring {roots[0]} into {disk.root}")
+        done = offline_restore.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
+    if own is not None:
+        written = max((path.stat().st_mtime for path in Path(own, "raft").glob("*.seg")), default=None)
+        until = "" if written is None else f" until {times.moment(written)}"
+        say(f"what {disk.root} had{until} is in {own} now; remove it when the new cluster works")
+    return done
+
+
+def _tell(done: Restored, settings: Config) -> None:
+    node, peers = settings.node.id, settings.cluster.peers
+    counts = ", ".join(f"{count} {state}" for state, count in done.tasks.items() if count)
+    moment = times.moment(done.head.time_ms / 1000)
+    if done.last is not None:
+        moment += f", up to {done.last}"
+    say(f"{node} has the state of cluster {done.head.name} of {moment}: {counts or 'no'} tasks")
+    if done.missing is not None:
+        say(done.missing)
+    if done.keys:
+        say(
+            f"These keys are valid, as they were then: {', '.join(done.keys)}. If one has been revoked since then, "
+            "revoke it again"
+        )
+    _tell_next_steps(node, _old_peers(node, done.head.members, peers), peers)
+
+
+def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
+    """Tell the operator which brokers to start, but only if the configuration is known to list the right nodes."""
+    from tq.cli.provisioning import node_files
+    from tq.config import CLUSTER_SIZES
+
+    others = [peer.id for peer in peers if peer.id != node]
+    differs = bool(old) and set(old) != set(peers) and (len(old) > 1 or bool(peers))
+    if differs:
+        say(
+            f"The configuration has {listed([node, *others])}, but the old cluster had other nodes or addresses. To use "
+            "those, write this under [cluster] on each node before you start any broker:"
+        )
+        echo(node_files.peers(old))
+    if len(peers) not in CLUSTER_SIZES:
+        say(
+            f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each node, "
+            "and add the others later with `tq cluster add`"
+        )
+    if not others:
+        say(f"Start the broker of {node}")
+        return
+    is_settled = not differs and len(peers) in CLUSTER_SIZES
+    say(
+        f"Start the broker of {node}, and those of {listed(others) if is_settled else 'the other nodes'} with empty "
+        "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
+        "`tq cluster wait-ready`"
+    )
+
+
+def _old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> list[PeerEntry]:
+    """Return the old cluster's nodes, with the configured address where the backup has none.
+
+    One node of an even number is left out, because an even number cannot create a cluster.
+    """
+    from tq.config import PeerEntry
+
+    configured = {peer.id: peer for peer in peers}
+    known = [PeerEntry(id, peer, client) if peer else configured.get(id) for id, peer, client in members]
+    found = [entry for entry in known if entry is not None]
+    if found and len(found) % 2 == 0:
+        found.remove(max(found, key=lambda entry: (entry.id != node, entry.id)))
+    return found

@@ -1,0 +1,55 @@
+"""``tq stream``: what a task hands out while it runs."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import typer
+
+from tq.cli.base import COMMON, Common, Format, connect, reports_errors
+from tq.cli.console import echo, say
+from tq.cli.options import filters, payload
+from tq.cli.output import render
+
+if TYPE_CHECKING:
+    from tq.client.operations.streams import Part
+
+
+def add(app: typer.Typer) -> None:
+    app.command("stream", short_help="Stream the partial results of a running task.")(stream)
+
+
+@reports_errors
+def stream(context: typer.Context, id: filters.Id, common: Common = COMMON) -> None:
+    """Print the partial results that a task sends with current().stream(), from now until the task finishes.
+
+    Strings are printed as they arrive, without separators. Other values are printed one per line. With --output json,
+    every partial result is printed on its own line.
+
+    Example: tq stream 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
+    """
+    with connect(context, common) as client:
+        full = filters.full_id(client, id)
+        page, last = None, "\n"
+        while page is None or page.end is None:
+            page = client.streamed(full, page)
+            for part in page.parts:
+                if common.output is not Format.TABLE:
+                    render.line(render.plain(part))
+                elif text := _text(part):
+                    echo(last := text, nl=False)
+    if not last.endswith("\n"):
+        echo()
+    say(f"the task has ended: {page.end}")
+
+
+def _text(part: Part) -> str:
+    if part.content_type == payload.JSON:
+        try:
+            value = json.loads(part.data)
+        except (ValueError, RecursionError):  # it is not what it says
+            value = None
+        if isinstance(value, str):
+            return value
+    return render.cell("data", render.octets(part.data)) + "\n"

@@ -1,0 +1,273 @@
+"""``tq submit``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from tq import limits
+from tq.cli import times
+from tq.cli.base import (
+    COMMON,
+    FAILED,
+    INTERRUPTED,
+    Common,
+    Format,
+    connect,
+    dashed,
+    fail,
+    plain_options,
+    reports_errors,
+    world,
+)
+from tq.cli.console import echo, echo_bytes, safe, say
+from tq.cli.options import app_lookup, completion
+from tq.cli.options import payload as payloads
+from tq.cli.options.filters import bare_id
+from tq.cli.options.from_records import read, with_fields
+from tq.cli.output import render
+from tq.errors import WaitTimeout
+from tq.model.task_options import FIELDS
+
+if TYPE_CHECKING:
+    from tq.client.specs import After
+
+PATIENCE_S = 3.0
+
+
+def add(app: typer.Typer) -> None:
+    app.command("submit", short_help="Submit a task.")(submit)
+
+
+@reports_errors
+@with_fields(FIELDS)
+def submit(
+    context: typer.Context,
+    type: Annotated[
+        str,
+        typer.Option(
+            "--type",
+            "-t",
+            metavar="TYPE",
+            help="Task type: the name under which workers registered the task.",
+            autocompletion=completion.completes(completion.types),
+        ),
+    ],
+    payload: Annotated[
+        str,
+        typer.Option(
+            "--payload",
+            "-p",
+            metavar="TEXT|@FILE|-",
+            help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read "
+            "a file, or - for standard input.",
+        ),
+    ] = "",
+    queue: Annotated[
+        str | None,
+        typer.Option(
+            "--queue",
+            "-q",
+            metavar="QUEUE",
+            help="Queue to submit the task to. [default: a queue from which running workers take this task type, "
+            'otherwise "default"]',
+            autocompletion=completion.completes(completion.queues),
+        ),
+    ] = None,
+    app: Annotated[
+        str | None,
+        typer.Option(
+            "--app",
+            metavar="MODULE[:APP]",
+            help="Python module that defines the task. tq validates the payload against the task's parameters and "
+            "uses the task's queue.",
+        ),
+    ] = None,
+    priority: Annotated[
+        str | None,
+        typer.Option(
+            "--priority",
+            metavar="N|high|normal|low",
+            help="Task priority, from 0 (lowest) to 255 (highest). [default: 150]",
+            autocompletion=completion.choice("high", "normal", "low"),
+        ),
+    ] = None,
+    said: Any = None,
+    wait: Annotated[
+        bool,
+        typer.Option(
+            "--wait",
+            "-w",
+            help="Wait for the task to finish and print its result. The exit code is 1 if the task does not "
+            "complete successfully.",
+        ),
+    ] = False,
+    wait_timeout: Annotated[
+        str | None,
+        typer.Option(
+            "--wait-timeout",
+            metavar="DURATION",
+            help="Maximum time to wait for the result. Implies --wait. The task is not cancelled if the wait times "
+            "out.",
+        ),
+    ] = None,
+    common: Common = COMMON,
+) -> None:
+    """Submit a task and print its ID.
+
+    Example: tq submit --type echo --payload hello --wait
+
+    Example: tq submit --type report --delay 10m --payload @month.json
+    """
+    if said["delay"] is not None and said["not_before"] is not None:
+        raise typer.BadParameter("give --delay or --not-before, not both")
+    now = world(context).now()
+    fields = {
+        "tags": [],
+        "headers": {},
+        **plain_options(priority=_priority(priority)),
+        **read(FIELDS, said, _readers(now)),
+    }
+    completion.check_name("--type", type)
+    if queue is not None:
+        completion.check_name("--queue", queue)
+    wait_s = times.seconds("--wait-timeout", wait_timeout)
+    if fields.get("not_before", now) < now:
+        say("--not-before is in the past, so the task can start at once")
+    sent = payloads.read(payload, type, said["content_type"])
+    declared = None if app is None else app_lookup.check(app, type, sent.data, said["content_type"] or "")
+    ends_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
+    if ends_s is not None and ends_s <= fields.get("delay", 0.0):
+        say("--delay is longer than the time within which the task must run, so it will never start")
+    has_key = bool(said["id"] or said["idempotency_key"])
+    with connect(context, common) as client:
+        try:
+            # A repeat must be the same task, whoever works at that moment.
+            place = completion.place(client, type, queue or declared, is_free=not has_key)
+            done = client.submit(type, sent.data, queue=place.queue, **fields)
+        except KeyboardInterrupt:
+            key = (
+                "it is safe to run the same command again"
+                if has_key
+                else "with --id or --idempotency-key it would be safe to run it again"
+            )
+            say(f"no broker has answered, so the task may or may not be submitted; {key}")
+            raise typer.Exit(INTERRUPTED) from None
+        if done.outcome != "created":
+            say(f"{done.outcome}: the task is {done.id}, {done.state}")
+        elif place.word and not said["promise"]:
+            say(place.word)
+        if sent.doubt and declared is None:
+            say(sent.doubt)
+        if wait or wait_s is not None:
+            if common.verbose:
+                say(f"submitted {done.id}, waiting for its end")
+            try:
+                info = _wait(client, done.id, wait_s)
+            except KeyboardInterrupt:
+                say(f"stopped waiting; task {done.id} continues: tq status {done.id} --watch")
+                raise typer.Exit(INTERRUPTED) from None
+            _ended(context, common.output, info)
+            return
+        try:
+            if common.output is Format.TABLE:
+                echo(done.id)
+            else:
+                render.document(render.plain(done), common.output)
+        except OSError:  # whoever runs this again should know
+            say(f"the task is submitted: {done.id}")
+            raise
+
+
+def _priority(text: str | None) -> int | None:
+    """A number, or the name of a band. Raises BadParameter."""
+    from tq.client.specs import Priority
+
+    if text is None:
+        return None
+    word = text.strip().upper()
+    if word in Priority.__members__:
+        return int(Priority[word])
+    if not word.isascii() or not word.isdigit() or len(word) > 3 or int(word) > limits.PRIORITY_MAX:
+        raise typer.BadParameter(
+            f"{text!r}: write a whole number from 0 to {limits.PRIORITY_MAX}, or high, normal, low",
+            param_hint="--priority",
+        )
+    return int(word)
+
+
+def _readers(now: float) -> dict[str, Callable[[Any], Any]]:
+    """Of fields that are more than one text or duration."""
+    from tq.client.specs import Retry
+
+    return {
+        "not_before": lambda text: times.future("--not-before", text, now),
+        "retry": lambda attempts: Retry(max_attempts=attempts),
+        "depends_on": _after,
+        "tags": lambda texts: list(dict.fromkeys(texts)),
+        "headers": _headers,
+        "id": bare_id,
+    }
+
+
+def _after(texts: list[str]) -> list[After]:
+    """Raises BadParameter."""
+    from tq.client.specs import After
+
+    found = []
+    for text in texts:
+        id, _, on = text.partition(":")
+        if on not in ("", "success", "failure", "done"):
+            raise typer.BadParameter(f"{text!r}: write ID, ID:failure or ID:done", param_hint="--after")
+        found.append(After(bare_id(id), on or "success"))  # type: ignore[arg-type]
+    return found
+
+
+def _headers(texts: list[str]) -> dict[str, str]:
+    """Raises BadParameter."""
+    found: dict[str, str] = {}
+    for text in texts:
+        name, equals, value = text.partition("=")
+        if not equals or not name:
+            raise typer.BadParameter(f"{text!r}: write NAME=VALUE", param_hint="--header")
+        if name in found:
+            raise typer.BadParameter(f"{name} is given twice: a header has one value", param_hint="--header")
+        found[name] = value
+    return found
+
+
+def _wait(client: Any, id: str, wait_s: float | None) -> Any:
+    """Who waits for longer than a moment is told what for: it may be for a worker that nobody has started.
+
+    Raises WaitTimeout.
+    """
+    if wait_s is not None and wait_s <= PATIENCE_S:
+        return client.wait(id, wait_s)
+    try:
+        return client.wait(id, PATIENCE_S)
+    except WaitTimeout:
+        found = client.explain(id)
+        say(dashed(found.why))
+    if wait_s is None:
+        return client.wait(id, None)
+    try:
+        return client.wait(id, wait_s - PATIENCE_S)
+    except WaitTimeout as error:
+        raise WaitTimeout(f"task {id} has not ended within {wait_s:g} s; it continues") from error
+
+
+def _ended(context: typer.Context, output: Format, info: Any) -> None:
+    """Print the end of a task that was waited for. The result alone is the answer, so that it can be piped."""
+    if output is not Format.TABLE:
+        render.document(render.plain(info), output)
+    elif info.state == "completed" and info.result:
+        if world(context).is_terminal():
+            echo(safe(info.result.decode("utf-8", "backslashreplace")))
+        else:
+            echo_bytes(info.result + (b"\n" if info.result_content_type == payloads.JSON else b""))
+    if info.state != "completed":
+        reason = f" ({info.reason})" if info.reason else ""
+        message = f": {info.error[0]}: {info.error[1]}" if info.error else ""
+        fail(f"task {info.id} is {info.state}{reason}{message}\nMore: tq explain {info.id}", FAILED)

@@ -1,0 +1,327 @@
+"""``tq status``, ``tq list``: tasks."""
+
+from __future__ import annotations
+
+import base64
+from typing import Annotated, Any
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import COMMON, Common, Every, Format, Watch, World, connect, every_seconds, reports_errors, world
+from tq.cli.console import echo_fields, echo_line, one_line, safe, say
+from tq.cli.options import filters
+from tq.cli.output import groups, render, steps
+from tq.cli.output.watch import QUIET_S, look, steadily
+from tq.errors import BrokerUnavailable, NotFound, NotLeader
+from tq.model.task_options import NOTES
+
+LIST_COLUMNS = ("id", "type", "queue", "priority", "state", "attempt", "crashes", "created_at", "ended_at", "reason")
+LIST_SHOWN = (
+    "id",
+    "state",
+    "error",
+    "type",
+    "arguments",
+    "queue",
+    "created_at",
+    "attempt",
+    "reason",
+    "priority",
+    "ended_at",
+    "worker",
+    "tags",
+    "crashes",
+)
+STATUS_FIELDS = (
+    "id", "type", "queue", "priority", "state", "cancelling", "reason", "attempt", "attempts_max", "crashes", "fence",
+    "worker", "progress", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "tags", "headers", *NOTES,
+    "payload", "result", "error",
+)  # fmt: skip
+CELERY_FIELDS = ("arguments", "celery_state", "retries", "eta", "sent_by", "celery_group", "chord", "chain")
+"""In place of the message that Celery has sent."""
+LEADER_S = 2.0
+PAST_SHOWN = ("attempt", "outcome", "ended_at", "took", "error", "worker", "fence")
+
+
+def add(app: typer.Typer) -> None:
+    app.command("status", short_help="Show a task's state, result and attempts.")(status)
+    app.command("list", short_help="List and filter tasks.")(list_tasks)
+
+
+# ---- status --------------------------------------------------------------------------------------------
+
+
+@reports_errors
+def status(
+    context: typer.Context,
+    id: filters.Id,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Print each state change until the task finishes.")
+    ] = False,
+    common: Common = COMMON,
+) -> None:
+    """Show a task's state, result, attempts and step history.
+
+    With -v, the output also includes tracebacks and the fencing token. For a group, the output summarizes its member
+    tasks by state.
+
+    Example: tq status 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --watch
+    """
+    with connect(context, common) as client:
+        if watch:
+            _watch(world(context), client, filters.full_id(client, id), common.output)
+        else:
+            full = filters.full_id(client, id)
+            _print(world(context), common.output, _get(client, full), steps.steps_of(client, full), common.verbose)
+
+
+def _get(client: Any, id: str) -> Any:
+    """With its progress, which the leader alone knows; without, if there is none that answers soon."""
+    info = client.get(id)
+    if info.state == "running" and not info.progress_known:
+        try:
+            return client.get(id, linearizable=True, timeout=LEADER_S)
+        except (BrokerUnavailable, NotLeader):
+            return info
+    return info
+
+
+def _watch(here: World, client: Any, id: str, output: Format) -> None:
+    """The task as it is, then its events, until it ends."""
+    with client.events(id, timeout=QUIET_S) as happened:
+        info = client.get(id)  # behind the subscription, so that no change falls between
+        _watched(here, output, info)
+        if info.ended:
+            return
+        for event in steadily(happened, lambda: client.get(id, parts=0)):
+            if event.index <= info.index:
+                continue
+            info = client.get(id, min_index=event.index)
+            _watched(here, output, info)
+            if info.ended:
+                return
+
+
+def _watched(here: World, output: Format, info: Any) -> None:
+    row = render.plain(info)
+    if output is not Format.TABLE:
+        render.line(row)
+        return
+    when = info.ended_at or info.started_at or info.created_at
+    at = "" if when is None else times.moment(when)
+    error = f"{info.error[0]}: {info.error[1]}" if info.error and info.state != "completed" else ""
+    state = render.painted(here, f"{info.state:<9}", render.STATE_COLOURS.get(info.state))
+    far = f"attempt {info.attempt}" if info.members is None else groups.members_words(info.members)
+    told_of = [at, state, far, *map(one_line, (info.reason or "", info.worker or "", error))]
+    render.put(here, "  ".join(part for part in told_of if part))
+
+
+def _print(here: World, output: Format, info: Any, remembered: list[Any], verbose: bool) -> None:
+    row = render.plain(info)
+    if remembered:
+        row["steps"] = render.plain(remembered)
+    if output is not Format.TABLE:
+        render.document(row, output)
+        return
+    if info.members is not None:
+        groups.describe(here, info, row)
+        return
+    row["error"] = None if not info.error else ": ".join(part for part in info.error[:2] if part)
+    if info.celery is not None:
+        row |= _of_celery(info)
+    if here.is_terminal():
+        _describe(here, info, row, verbose)
+        steps.describe(here, remembered, info.ended_at)
+        return
+    render.record(here, output, row, _fields(info))
+    for attempt in row["history"]:
+        parts = [f"{name} {render.cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]]
+        echo_fields("past", *parts)
+    _errors(info, verbose)
+    steps.describe(here, remembered, info.ended_at)
+
+
+def _fields(info: Any) -> tuple[str, ...]:
+    if info.celery is None:
+        return STATUS_FIELDS
+    at = STATUS_FIELDS.index("payload")
+    return (*STATUS_FIELDS[:at], *CELERY_FIELDS, *STATUS_FIELDS[at + 1 :])
+
+
+def _of_celery(info: Any) -> dict[str, Any]:
+    """Its words and numbers, where tq has others."""
+    celery = info.celery
+    return {
+        "attempt": info.attempt if info.attempt > 1 else None,  # its worker was lost, or gave it back
+        "attempts_max": None,
+        "celery_state": celery.state,
+        "retries": celery.retries,
+        "eta": celery.eta,
+        "sent_by": celery.parent,
+        "celery_group": celery.group,
+        "chord": celery.chord and " ".join(celery.chord),
+        "chain": [" ".join(step) for step in celery.chain],
+    }
+
+
+def _errors(info: Any, verbose: bool) -> None:
+    """Print each attempt's error for a pipe. No line of it has a tab or can be mistaken for a field."""
+    for attempt in info.history:
+        if attempt.error:
+            echo_line(f"  {_error(attempt)}")
+            if verbose and len(attempt.error) > 2:
+                for line in attempt.error[2].splitlines():
+                    echo_line(f"  | {line}")
+
+
+def _describe(here: World, info: Any, row: dict[str, Any], verbose: bool) -> None:
+    """For people: what goes together stands together."""
+    if info.attempt and info.attempts_max and info.celery is None:
+        row["attempt"] = f"{info.attempt} of {info.attempts_max}"
+    row["attempts_max"] = None
+    if not verbose:
+        row["fence"] = None  # for who writes handlers or looks into a log
+    if info.progress is not None:
+        row["progress"] = progress_words(info.progress)
+    render.record(here, Format.TABLE, row, _fields(info))
+    if not info.history:
+        return
+    render.put(here)
+    past = [{**render.plain(attempt), "took": _took(attempt), "error": _error(attempt)} for attempt in info.history]
+    render.rows(here, Format.TABLE, past, PAST_SHOWN if verbose else PAST_SHOWN[:-1])
+    for attempt in info.history:
+        if verbose and attempt.error and len(attempt.error) > 2 and attempt.error[2]:
+            render.put(here, f"\nattempt {attempt.attempt}:\n{safe(attempt.error[2].rstrip())}")
+
+
+def _took(attempt: Any) -> str:
+    known = attempt.started_at is not None and attempt.ended_at is not None
+    return times.span(attempt.ended_at - attempt.started_at) if known else ""
+
+
+def _error(attempt: Any) -> str:
+    return ": ".join(part for part in (attempt.error or ())[:2] if part)
+
+
+def progress_words(progress: Any) -> str:
+    """``3 of 10 (30 %): resizing``"""
+    text = f"{progress.done:g}"
+    if progress.total:
+        text += f" of {progress.total:g} ({100 * progress.done / progress.total:.0f} %)"
+    return f"{text}: {progress.note}" if progress.note else text
+
+
+# ---- list ----------------------------------------------------------------------------------------------
+
+
+@reports_errors
+@filters.filtered
+def list_tasks(
+    context: typer.Context,
+    given: filters.Given = filters.NOTHING_GIVEN,
+    oldest: Annotated[bool, typer.Option("--oldest", help="List the oldest tasks first.")] = False,
+    limit: filters.Limit = 100,
+    cursor: Annotated[
+        str | None,
+        typer.Option(
+            "--cursor",
+            metavar="TEXT",
+            help="Show the next page of results. Pass the cursor that the previous tq list command printed.",
+        ),
+    ] = None,
+    watch: Watch = False,
+    every: Every = None,
+    common: Common = COMMON,
+) -> None:
+    """List tasks, newest first.
+
+    If you give several filter options, a task must match all of them.
+
+    Example: tq list --state dead --queue mail --since 2h
+
+    Example: tq list --state running --worker w1 --watch
+
+    Example: tq list --payload ana --since 7d
+    """
+    here = world(context)
+    every_s = every_seconds(watch, every)
+    place = _place(cursor)
+    count = limit or 100
+    more = {"oldest_first": True} if oldest else {}
+    if here.is_terminal() or common.output is not Format.TABLE:
+        more["arguments"] = True
+    with connect(context, common) as client:
+
+        def ask() -> _Found:
+            return _ask(client, given.fields(here) | more, count, place, common.timeout)
+
+        def draw(found: _Found, lines_max: int | None) -> None:
+            if here.is_terminal():
+                _add_errors(client, found.rows[: lines_max or ERRORS_MAX])
+            _draw(here, given, found, lines_max)
+
+        found = look(here, common.output, every_s, ask, lambda found: found.rows, draw)
+        if not found.rows:
+            filters.say_doubt(client, given.queue, given.type)
+    if found.cursor is not None:
+        cursor = base64.urlsafe_b64encode(found.cursor).decode().rstrip("=")
+        say(f"the first {len(found.rows)}; there may be more: --limit N, or --cursor {cursor}")
+
+
+class _Found:
+    """rows: as JSON has them. cursor: there may be more."""
+
+    def __init__(self, rows: list[dict[str, Any]], cursor: bytes | None) -> None:
+        self.rows = rows
+        self.cursor = cursor
+
+
+def _ask(client: Any, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _Found:
+    """Pages may be short, so on until there are enough."""
+    rows: list[dict[str, Any]] = []
+    while True:
+        page = client.list(limit=min(limit - len(rows), PAGE_MAX), cursor=cursor, timeout=timeout, **fields)
+        rows += [render.plain(info) for info in page.tasks]
+        cursor = page.cursor
+        if cursor is None or len(rows) >= limit:
+            return _Found(rows, cursor)
+
+
+PAGE_MAX = 1_000
+ERRORS_MAX = 1_000
+"""Each is a request."""
+PART_RESULT = 2
+"""What has the last error, and for a dead task nothing else."""
+
+
+def _add_errors(client: Any, rows: list[dict[str, Any]]) -> None:
+    """Lists come without errors, and of dead tasks that is what one wants to see."""
+    for row in rows:
+        if row["state"] == "dead" and not row["error"]:
+            try:
+                error = client.get(row["id"], parts=PART_RESULT).error
+            except NotFound:  # purged meanwhile
+                continue
+            row["error"] = render.short_error(error)
+
+
+def _draw(here: World, given: filters.Given, found: _Found, lines_max: int | None) -> None:
+    if not found.rows:
+        if not here.is_terminal():
+            render.rows(here, Format.TABLE, [], LIST_COLUMNS)
+        what = f" with {given}" if str(given) else ""
+        say(f"there is no task{what}" + ("" if what else ": submit one with tq submit --type TYPE"))
+        return
+    render.rows(here, Format.TABLE, found.rows, LIST_COLUMNS, LIST_SHOWN, lines_max)
+
+
+def _place(text: str | None) -> bytes | None:
+    if text is None:
+        return None
+    try:
+        return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    except ValueError:
+        raise typer.BadParameter(
+            f"{text!r} is not a cursor: use the one that a list has printed", param_hint="--cursor"
+        ) from None

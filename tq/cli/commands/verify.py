@@ -1,0 +1,168 @@
+"""``tq verify``: does this tq keep its promises in a bad world?"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import FAILED, INTERRUPTED, USAGE, Format, Output, World, fail, reports_errors, world
+from tq.cli.console import echo, say
+from tq.cli.numbers import whole
+from tq.cli.output import render
+
+if TYPE_CHECKING:
+    from tq.sim.verify import Tally
+    from tq.system import Clock
+
+RUNS_DEFAULT = 20
+NODES = (3, 5, 7)
+
+
+def add(app: typer.Typer) -> None:
+    app.command("verify", short_help="Test tq's guarantees on simulated clusters.")(run)
+
+
+@reports_errors
+def run(
+    context: typer.Context,
+    seed: Annotated[
+        int | None,
+        typer.Option(
+            "--seed",
+            metavar="N",
+            parser=whole(),
+            help="Random seed of the first simulation run. [default: the current time]",
+        ),
+    ] = None,
+    runs: Annotated[
+        int | None,
+        typer.Option(
+            "--runs",
+            metavar="N",
+            parser=whole(1),
+            help=f"Number of simulation runs, with consecutive seeds. [default: {RUNS_DEFAULT}]",
+        ),
+    ] = None,
+    minutes: Annotated[
+        float | None,
+        typer.Option(
+            "--minutes",
+            metavar="M",
+            min=0.01,
+            help="Keep running simulations for M minutes, instead of a fixed number of runs.",
+        ),
+    ] = None,
+    nodes: Annotated[
+        int,
+        typer.Option(
+            "--nodes", metavar="N", parser=whole(), help="Number of nodes in each simulated cluster: 3, 5 or 7."
+        ),
+    ] = 3,
+    output: Output = Format.TABLE,
+) -> None:
+    """Simulate clusters under random faults, and check that tq keeps its guarantees.
+
+    The faults include power loss, killed and paused processes, network partitions and delays, lost messages, full and
+    failing disks, and clock skew. Each run takes about a second and can be reproduced exactly from its seed.
+
+    If a guarantee is violated, the exit code is 1 and the last line of output shows the command that reproduces the
+    run.
+
+    Example: tq verify --runs 100
+
+    Example: tq verify --seed 4711 --runs 1 --nodes 5
+    """
+    if not __debug__:
+        fail("verify needs the assertions of Python: run it without -O, and without PYTHONOPTIMIZE", USAGE)
+    if nodes not in NODES:
+        raise typer.BadParameter(f"{nodes}: one of {', '.join(map(str, NODES))}", param_hint="--nodes")
+    if runs is not None and minutes is not None:
+        raise typer.BadParameter("give --runs or --minutes, not both")
+    from tq.observability import log_setup
+    from tq.sim.verify import Tally, verify
+    from tq.system import RealClock
+
+    log_setup.silence()
+    clock = RealClock()
+    tally = Tally(clock.wall_ms() if seed is None else seed, nodes)
+    seeds = _seeds(tally.first_seed, runs, minutes, clock)
+    code = 0
+    progress = _Progress(world(context))
+    try:
+        verify(seeds, tally, clock, progress)
+    except KeyboardInterrupt:
+        code = INTERRUPTED
+    progress.end()
+    if output is Format.TABLE:
+        _tell(world(context), tally)
+    else:
+        render.document(tally.as_document(), output)
+    raise typer.Exit(code if tally.failure is None else FAILED)
+
+
+def _seeds(first: int, runs: int | None, minutes: float | None, clock: Clock) -> Iterator[int]:
+    if minutes is None:
+        yield from range(first, first + (runs or RUNS_DEFAULT))
+        return
+    end_ms = clock.monotonic_ms() + round(minutes * 60_000)
+    for seed in itertools.count(first):
+        if clock.monotonic_ms() >= end_ms and seed > first:
+            return
+        yield seed
+
+
+class _Progress:
+    """One line that counts, where somebody looks."""
+
+    def __init__(self, world: World) -> None:
+        self._is_live = world.is_terminal()
+        self._is_drawn = False
+
+    def __call__(self, tally: Tally) -> None:
+        if self._is_live:
+            self._is_drawn = True
+            echo(
+                f"\r{tally.runs} runs, {tally.tasks:,} tasks, {sum(tally.faults.values()):,} faults",
+                nl=False,
+                err=True,
+                is_drawn=True,
+            )
+
+    def end(self) -> None:
+        if self._is_drawn:
+            say("")
+
+
+def _tell(here: World, tally: Tally) -> None:
+    from tq.sim.verify import CHECKS
+
+    last = tally.first_seed + max(0, tally.runs - 1)
+    clusters = f"{tally.runs} cluster{'' if tally.runs == 1 else 's'} of {tally.nodes} nodes"
+    took = f"{times.span(tally.wall_ms / 1000)} ({times.span(tally.simulated_ms / 1000)} of simulated time)"
+    _row(here, "runs", f"{clusters}, seeds {tally.first_seed} to {last}, in {took}")
+    _row(here, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} answers, {tally.events:,} events received")
+    faults = sorted(tally.faults.items(), key=lambda item: -item[1])
+    _row(here, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
+    _row(here, "survived", f"{tally.leaders:,} leaders, {tally.snapshots:,} snapshots installed")
+    for at, check in enumerate(CHECKS):
+        _row(here, "" if at else "checked", check)
+    failure = tally.failure
+    if failure is None:
+        _row(here, "verdict", f"{render.painted(here, 'kept', 'green', bold=True)}: no promise was broken")
+        _row(here, "repeat", tally.repeat)
+        return
+    _row(here, "verdict", f"{render.painted(here, 'BROKEN', 'red', bold=True)} in seed {failure.seed}:")
+    for line in f"{failure.message}\n{failure.log}".splitlines():
+        _row(here, "", line)
+    _row(here, "repeat", failure.repeat)
+
+
+TITLE_CELLS = 10
+
+
+def _row(here: World, title: str, text: str) -> None:
+    render.tell(here, f"{title:<{TITLE_CELLS}}{text}", TITLE_CELLS)

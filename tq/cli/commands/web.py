@@ -1,0 +1,193 @@
+"""``tq web``: the web UI and the HTTP API, as a process of their own."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from tq import limits
+from tq.cli.base import Brokers, reports_errors, world
+from tq.cli.console import say
+from tq.cli.options.completion import LOG_FORMATS, LOG_LEVELS
+from tq.errors import ConfigError
+
+LISTEN = f"127.0.0.1:{limits.PORT_HTTP}"
+
+
+def add(app: typer.Typer) -> None:
+    app.command("web", short_help="Serve the web UI and the HTTP API.")(web)
+
+
+@reports_errors
+def web(
+    context: typer.Context,
+    brokers: Brokers = None,
+    listen: Annotated[
+        str,
+        typer.Option(
+            "--listen",
+            metavar="HOST:PORT",
+            help="Address to serve the web UI and the HTTP API on. Pass an empty string to serve only gRPC.",
+        ),
+    ] = LISTEN,
+    host: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--host",
+            metavar="NAME",
+            help="Host name that clients may use in URLs to reach this server. Can be repeated.",
+        ),
+    ] = None,
+    origin: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--origin", metavar="URL", help="Origin that may call the API from a browser (CORS). Can be repeated."
+        ),
+    ] = None,
+    path_prefix: Annotated[
+        str,
+        typer.Option(
+            "--path-prefix",
+            metavar="PATH",
+            help="URL path prefix under which a reverse proxy exposes this server, such as /tq.",
+        ),
+    ] = "",
+    proxy: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--proxy",
+            metavar="ADDRESS",
+            help="Address or network of a trusted reverse proxy, such as 10.0.0.0/8. Can be repeated.",
+        ),
+    ] = None,
+    log_url: Annotated[
+        str,
+        typer.Option(
+            "--log-url",
+            metavar="URL",
+            help="URL template for links from the web UI to your logs. It can contain {id}, {worker}, {time} and "
+            "{time_ms}.",
+        ),
+    ] = "",
+    cert_file: Annotated[
+        Path | None, typer.Option("--cert-file", metavar="FILE", help="TLS certificate for HTTPS, in PEM format.")
+    ] = None,
+    key_file: Annotated[
+        Path | None, typer.Option("--key-file", metavar="FILE", help="Private key for --cert-file, in PEM format.")
+    ] = None,
+    grpc: Annotated[
+        str | None,
+        typer.Option(
+            "--grpc", metavar="HOST:PORT", help="Address to serve the gRPC API on. Requires the grpcio package."
+        ),
+    ] = None,
+    grpc_cert_file: Annotated[
+        Path | None, typer.Option("--grpc-cert-file", metavar="FILE", help="TLS certificate for gRPC, in PEM format.")
+    ] = None,
+    grpc_key_file: Annotated[
+        Path | None,
+        typer.Option("--grpc-key-file", metavar="FILE", help="Private key for --grpc-cert-file, in PEM format."),
+    ] = None,
+    inherited: Annotated[
+        list[int] | None,
+        typer.Option("--inherited", hidden=True, help="File descriptor of an inherited listening socket."),
+    ] = None,
+    cluster: Annotated[str | None, typer.Option("--cluster", hidden=True, help="Prefix of the cluster ID.")] = None,
+    parent: Annotated[
+        int | None,
+        typer.Option("--parent", hidden=True, help="File descriptor of a pipe. The server exits when the pipe closes."),
+    ] = None,
+    idle: Annotated[
+        float | None, typer.Option("--idle", hidden=True, help="Exit after this many seconds without a request.")
+    ] = None,
+    log_level: Annotated[
+        str,
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=LOG_LEVELS,
+        ),
+    ] = "info",
+    log_format: Annotated[
+        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
+    ] = "text",
+) -> None:
+    """Serve the web UI and the HTTP API until the process receives SIGTERM or you press Ctrl-C.
+
+    If the brokers require authentication, each request must include an API key. If you pass --api-key-file, that key is
+    used for every request that has no key of its own.
+
+    Example: tq web --brokers broker1:7379,broker2:7379 --host tq.example
+    """
+    from tq.config import HttpSection, split
+    from tq.observability import log_setup
+    from tq.web.server import Settings, main
+
+    if log_format == "json":
+        log_setup.only_json()
+    cert, key = _pair(cert_file, key_file, "--cert-file and --key-file") or (None, None)
+    grpc_pair = _pair(grpc_cert_file, grpc_key_file, "--grpc-cert-file and --grpc-key-file")
+    if not (listen or grpc or inherited):
+        raise typer.BadParameter("it is empty, and there is no --grpc: nothing would be served", param_hint="--listen")
+    log_setup.configure(log_level, log_format)
+    try:
+        http = HttpSection(
+            hosts=",".join(host or []), origins=",".join(origin or []), path_prefix=path_prefix,
+            proxies=",".join(proxy or []), log_url=log_url,
+        )  # fmt: skip
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    access = world(context).access
+    settings = Settings(
+        brokers,
+        access.get("ca_file"),
+        http.names,
+        access.get("api_key"),
+        idle,
+        cert,
+        key,
+        access.get("insecure", False),
+        parent,
+        (grpc, grpc_pair) if grpc else None,
+        http.path_prefix,
+        http.log_url,
+        cluster,
+        split(http.origins),
+        split(http.proxies),
+    )
+    if inherited:  # by the broker that has started this, whose they stay
+        listeners = [socket.socket(fileno=number) for number in inherited]
+    elif listen:
+        listeners = [_opened(listen)]
+        say(f"http{'s' if cert_file else ''}://{listen}")
+    else:
+        listeners = []
+    raise typer.Exit(main(settings, listeners))
+
+
+def _pair(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[str, str] | None:
+    if cert_file is None and key_file is None:
+        return None
+    if cert_file is None or key_file is None:
+        raise typer.BadParameter("give both, or none", param_hint=options)
+    return str(cert_file), str(key_file)
+
+
+def _opened(address: str) -> socket.socket:
+    """Raises ConfigError: it cannot be used."""
+    from tq.config import parse_address
+
+    try:
+        host, port = parse_address("--listen", address)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    try:
+        return socket.create_server(
+            (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=limits.BACKLOG
+        )
+    except OSError as error:
+        raise ConfigError(f"--listen {address} cannot be used: {error.strerror}; name another one") from error

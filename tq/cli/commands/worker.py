@@ -1,0 +1,166 @@
+"""``tq worker``: run handlers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from tq import limits
+from tq.cli import times
+from tq.cli.base import Brokers, is_said, reports_errors, world
+from tq.cli.numbers import whole
+from tq.cli.options import app_path, completion
+
+
+def add(app: typer.Typer) -> None:
+    app.command("worker", short_help="Run a worker that executes your tasks.")(run)
+
+
+@reports_errors
+def run(
+    context: typer.Context,
+    module: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODULE[:APP]",
+            help="Python module that defines your tasks, optionally followed by the app's variable name, such as "
+            "mail.tasks:app.",
+        ),
+    ],
+    brokers: Brokers = None,
+    concurrency: Annotated[
+        int,
+        typer.Option(
+            "--concurrency",
+            "-c",
+            metavar="N",
+            parser=whole(1, limits.SESSION_TASKS_MAX),
+            help="Maximum number of tasks that the worker runs concurrently.",
+        ),
+    ] = limits.WORKER_CONCURRENCY_DEFAULT,
+    ahead: Annotated[
+        int,
+        typer.Option(
+            "--ahead",
+            metavar="N",
+            parser=whole(0, limits.SESSION_TASKS_MAX),
+            help="Maximum number of short tasks to prefetch. Use 0 to disable prefetching.",
+        ),
+    ] = limits.WORKER_AHEAD_DEFAULT,
+    queues: Annotated[
+        str | None,
+        typer.Option(
+            "--queues",
+            "-q",
+            metavar="A,B",
+            help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
+            "app's tasks]",
+            autocompletion=completion.completes(completion.queues, is_list=True),
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            "--name", metavar="NAME", help="Name of the worker. [default: host name, process ID and a random suffix]"
+        ),
+    ] = None,
+    drain: Annotated[
+        str,
+        typer.Option(
+            "--drain",
+            metavar="DURATION",
+            help="Graceful shutdown timeout: how long running tasks have to finish after SIGTERM.",
+        ),
+    ] = times.span(limits.DRAIN_MS_DEFAULT / 1000),
+    max_tasks: Annotated[
+        int | None,
+        typer.Option(
+            "--max-tasks",
+            metavar="N",
+            parser=whole(1),
+            help="Restart the worker after it has run N tasks. Useful if your code leaks memory.",
+        ),
+    ] = None,
+    max_memory: Annotated[
+        int | None,
+        typer.Option(
+            "--max-memory-mb",
+            metavar="N",
+            parser=whole(1),
+            help="Restart the worker when it uses more than N MiB of memory.",
+        ),
+    ] = None,
+    reload: Annotated[
+        bool, typer.Option("--reload", help="Restart the worker when your code changes. Intended for development.")
+    ] = False,
+    celery: Annotated[
+        bool, typer.Option("--celery", help="Treat MODULE[:APP] as a Celery app that uses tq as its broker.")
+    ] = False,
+    log_level: Annotated[
+        str,
+        typer.Option(
+            "--log-level",
+            metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error.",
+            autocompletion=completion.LOG_LEVELS,
+        ),
+    ] = "info",
+    log_format: Annotated[
+        str,
+        typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=completion.LOG_FORMATS),
+    ] = "text",
+) -> None:
+    """Run a worker that takes tasks from the brokers and executes them.
+
+    SIGTERM or Ctrl-C starts a graceful shutdown. A second signal stops the worker immediately.
+
+    Example: tq worker mail:app --concurrency 8 --queues urgent,default
+    """
+    from tq.client.sync_client import brokers_default
+    from tq.observability import log_setup
+    from tq.protocol.addresses import parse
+    from tq.worker.run import Options, main
+
+    if log_format.lower() == "json":
+        log_setup.only_json()
+    addresses = brokers or brokers_default()
+    parse(addresses)  # a slip is told before the module is loaded
+    are_said = is_said(context, "brokers")
+    if are_said:
+        os.environ["TQ_BROKERS"] = addresses  # for apps that have none of their own, in child processes too
+    access = world(context).access
+    _pass_on(access)
+    target = app_path.name(module)
+    if celery:
+        os.environ["TQ_CELERY_APP"], target = target, "tq.contrib.celery_transport.task_runner"
+        os.environ["TQ_CELERY_WORKER_NAME"] = name or ""
+    options = Options(
+        target,
+        brokers=addresses,
+        are_brokers_said=are_said,
+        concurrency=concurrency,
+        queues=None if queues is None else list(dict.fromkeys(filter(None, map(str.strip, queues.split(","))))),
+        name=name,
+        drain_seconds=times.seconds("--drain", drain) or 0.0,
+        log_level=log_level.lower(),
+        log_format=log_format.lower(),
+        tasks_max=max_tasks,
+        memory_bytes_max=None if max_memory is None else max_memory * limits.MIB,
+        is_reloading=reload,
+        access=access,
+        ahead=ahead,
+    )
+    raise typer.Exit(main(options))
+
+
+def _pass_on(access: Mapping[str, Any]) -> None:
+    """To child processes, whose apps look into the environment."""
+    key = access.get("api_key")
+    if key is not None:
+        os.environ.pop("TQ_API_KEY", None)
+        os.environ["TQ_API_KEY" if isinstance(key, str) else "TQ_API_KEY_FILE"] = str(key)
+    if "ca_file" in access:
+        os.environ["TQ_CA_FILE"] = str(access["ca_file"])

@@ -1,0 +1,1 @@
+"""Options and argument parsing that several commands share."""

@@ -1,0 +1,36 @@
+"""What a program says of its tasks, for a submit from the shell: ``tq submit --app MODULE[:APP]``."""
+
+from __future__ import annotations
+
+import typer
+
+from tq.cli.options import app_path
+from tq.errors import InvalidRequest
+from tq.util.suggest import nearest
+
+
+def check(app: str, type: str, payload: bytes, content_type: str) -> str:
+    """The queue that the task is declared with.
+
+    Raises:
+        ConfigError: no such module or app. BadParameter: it has no such task, or the
+            task cannot be called with this payload.
+    """
+    import tq.worker.run
+
+    found = tq.worker.life.loading.load_told(app_path.name(app)).app
+    tasks = getattr(found, "tasks", None)
+    if tasks is None:
+        raise typer.BadParameter(f"{app} has no tq.App", param_hint="--app")
+    if type not in tasks:
+        near = [name for name in tasks if name.endswith(f".{type}")] or nearest(type, tasks)
+        hint = f"did you mean {near[0]}?" if near else f"it has {', '.join(sorted(tasks))}"
+        raise typer.BadParameter(f"{app} has no task {type!r}; {hint}", param_hint="--type")
+    task = tasks[type]
+    definition = task.definition
+    try:
+        definition.parameters.unbind(definition.codec.decode(payload, content_type, definition.hints))
+    except InvalidRequest as error:
+        wrong = error.message.partition(": the task was submitted by")[0]  # what a worker has to guess
+        raise typer.BadParameter(wrong, param_hint="--payload") from error
+    return str(task.queue)

@@ -1,0 +1,286 @@
+"""Which tasks a command means: by id, or by a filter. The same options for ``list``, ``retry`` and ``purge``.
+
+All that is given must be met; ``--state`` may be repeated, and names groups too. What is asked of the end of a task
+(``--ended-since``, ``--older-than`` ...) is met by ended tasks only.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+from collections.abc import Callable
+from typing import Annotated, Any, TypeVar
+
+import attrs
+import typer
+
+from tq.cli import times
+from tq.cli.base import World, fail, options_of
+from tq.cli.console import say
+from tq.cli.numbers import whole
+from tq.cli.options import completion
+from tq.errors import NotFound
+from tq.model.enums import GROUPS, STATE_NAMES
+
+T = TypeVar("T")
+
+ID_DIGITS = 32
+PREFIX_DIGITS_MIN = 4
+PREFIX = re.compile(rf"[0-9a-f]{{{PREFIX_DIGITS_MIN},}}")
+AMBIGUOUS_SHOWN_MAX = 5
+STATES_AND_GROUPS = (*STATE_NAMES, *GROUPS)
+
+
+def _states(begun: str) -> list[str]:
+    """For the shell's completion."""
+    return [name for name in STATES_AND_GROUPS if name.startswith(begun)]
+
+
+Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Task IDs, or unique ID prefixes.")]
+SomeIds = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="ID", help="Task IDs, or unique ID prefixes. Omit them to select tasks with filter options."
+    ),
+]
+Id = Annotated[str, typer.Argument(metavar="ID", help="Task ID, or a unique prefix of it.")]
+States = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--state",
+        "-s",
+        metavar="STATE",
+        help="Match tasks in this state, such as pending, running or dead, or in a state group: queued "
+        "(unfinished and not running), live (unfinished), ended (finished) or failed (finished but not "
+        "completed). Can be repeated.",
+        autocompletion=_states,
+    ),
+]
+Type = Annotated[
+    str | None,
+    typer.Option(
+        "--type",
+        "-t",
+        metavar="TYPE",
+        help="Match tasks of this type.",
+        autocompletion=completion.completes(completion.types),
+    ),
+]
+Queue = Annotated[
+    str | None,
+    typer.Option(
+        "--queue",
+        "-q",
+        metavar="QUEUE",
+        help="Match tasks in this queue.",
+        autocompletion=completion.completes(completion.queues),
+    ),
+]
+Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Match tasks that have this tag.")]
+IdPrefix = Annotated[
+    str | None, typer.Option("--id", metavar="PREFIX", help="Match tasks whose ID starts with this prefix.")
+]
+Worker = Annotated[
+    str | None,
+    typer.Option(
+        "--worker",
+        metavar="NAME",
+        help="Match tasks that are running on this worker, or that last ran on it.",
+        autocompletion=completion.completes(completion.workers),
+    ),
+]
+Error = Annotated[
+    str | None, typer.Option("--error", metavar="CLASS", help="Match tasks whose last error has this exception class.")
+]
+Place = Annotated[
+    str | None,
+    typer.Option(
+        "--place",
+        metavar="FILE:FUNCTION",
+        help="Match tasks whose last error was raised at this code location, as shown by tq failures.",
+    ),
+]
+Payload = Annotated[
+    str | None,
+    typer.Option("--payload", metavar="TEXT", help="Match tasks whose payload (their arguments) contains this text."),
+]
+Since = Annotated[
+    str | None,
+    typer.Option(
+        "--since",
+        metavar="TIME",
+        help="Match tasks submitted since this time. Give a duration, such as 2h for two hours ago, or an ISO "
+        "8601 timestamp.",
+    ),
+]
+Until = Annotated[
+    str | None,
+    typer.Option(
+        "--until", metavar="TIME", help="Match tasks submitted before this time, in the same format as --since."
+    ),
+]
+EndedSince = Annotated[
+    str | None,
+    typer.Option(
+        "--ended-since",
+        metavar="TIME",
+        help="Match tasks that finished since this time, in the same format as --since.",
+    ),
+]
+OlderThan = Annotated[
+    str | None,
+    typer.Option(
+        "--older-than",
+        metavar="TIME",
+        help="Match tasks that finished before this time, in the same format as --since.",
+    ),
+]
+Limit = Annotated[
+    int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of tasks to select.")
+]
+
+
+TIMES = {
+    "since": "created_since", "until": "created_until", "ended_since": "ended_since", "older_than": "ended_until",
+}  # fmt: skip
+"""Options that are moments, and what the client calls them."""
+
+
+def _option(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+@attrs.frozen
+class Given:
+    """The filter as it was typed. An attribute is an option of each command that is ``filtered``."""
+
+    state: States = None
+    type: Type = None
+    queue: Queue = None
+    tag: Tag = None
+    id: IdPrefix = None
+    worker: Worker = None
+    error: Error = None
+    place: Place = None
+    payload: Payload = None
+    since: Since = None
+    until: Until = None
+    ended_since: EndedSince = None
+    older_than: OlderThan = None
+
+    def fields(self, world: World) -> dict[str, Any]:
+        """As the client takes it. Raises BadParameter: a time or a state is none."""
+        now = world.now()
+        states = [name.strip().lower() for text in self.state or [] for name in text.split(",") if name.strip()]
+        for name in states:
+            if name not in STATES_AND_GROUPS:
+                raise typer.BadParameter(
+                    f"{name!r} is not a state: {', '.join(STATE_NAMES)}; or a group: {', '.join(GROUPS)}",
+                    param_hint="--state",
+                )
+        values = {
+            "state": states[0] if len(states) == 1 else states or None,
+            "type": self.type,
+            "queue": self.queue,
+            "tag": self.tag,
+            "id_prefix": None if self.id is None else bare_id(self.id),
+            "worker": self.worker,
+            "error": self.error,
+            "place": self.place,
+            "payload": self.payload,
+            **{field: times.past(_option(name), getattr(self, name), now) for name, field in TIMES.items()},
+        }
+        return {name: value for name, value in values.items() if value is not None}
+
+    def zoned(self) -> Given:
+        """With its zone in each moment, so that it is the same one whenever it is looked at. Raises BadParameter."""
+        given = {name: getattr(self, name) for name in TIMES if getattr(self, name) is not None}
+        zoned: dict[str, Any] = {name: times.zoned(_option(name), text) for name, text in given.items()}
+        return attrs.evolve(self, **zoned)
+
+    def __str__(self) -> str:
+        """As one would type it, without the dashes."""
+        parts = []
+        for field in attrs.fields(Given):
+            value = getattr(self, field.name)
+            if value:
+                parts.append(f"{field.name.replace('_', '-')} {','.join(value) if isinstance(value, list) else value}")
+        return ", ".join(parts)
+
+
+NOTHING_GIVEN = Given()
+
+
+def filtered(command: Callable[..., T]) -> Callable[..., T]:
+    """In place of its parameter ``given``, the command gets the options of ``Given``, and hands it what was typed."""
+    signature = inspect.signature(command, eval_str=True)
+    options = options_of(Given)
+    parameters: list[inspect.Parameter] = []
+    for parameter in signature.parameters.values():
+        parameters += options if parameter.name == "given" else [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)]
+
+    @functools.wraps(command)
+    def run(**values: Any) -> T:
+        given = Given(**{option.name: values.pop(option.name) for option in options})
+        return command(given=given.zoned(), **values)
+
+    run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return run
+
+
+def say_doubt(client: Any, queue: str | None, type: str | None = None) -> None:
+    """Behind an answer without tasks: that nobody knows this queue or type, if that is so."""
+    for text in (completion.doubt(client, queue) if queue else "", completion.doubt_type(client, type) if type else ""):
+        if text:
+            say(text)
+
+
+def full_ids(client: Any, texts: list[str]) -> list[str]:
+    """Several may stand in one text, as a list in JSON or a column has them."""
+    parts = [(text, [part for part in re.split(r"[\s,;]+", text) if bare_id(part)]) for text in texts]
+    return [full_id(client, part) for text, found in parts for part in found or [text]]
+
+
+def bare_id(text: str) -> str:
+    """Without what is copied along with an id: blanks, quotes, commas, brackets."""
+    return text.strip(" \t\r\n\xa0\"'`,;()[]{}<>“”‘’")
+
+
+def full_id(client: Any, text: str) -> str:
+    """The id that begins so, if there is one alone. Raises NotFound.
+
+    A whole id is not looked up. Raises BadParameter: it is no id at all.
+    """
+    text = bare_id(text)
+    digits = text.replace("-", "").lower()
+    if not PREFIX.fullmatch(digits) or len(digits) > ID_DIGITS:
+        raise typer.BadParameter(
+            f"{text!r} is not an id: write a UUID, or its first digits, at least {PREFIX_DIGITS_MIN}"
+        )
+    if len(digits) == ID_DIGITS:
+        return text
+    found = client.list(id_prefix=text, limit=AMBIGUOUS_SHOWN_MAX + 1).tasks
+    if len(found) > 1:
+        shown = "".join(f"\n  {info.id}  {info.state}  {info.type}" for info in found[:AMBIGUOUS_SHOWN_MAX])
+        more = "\n  ..." if len(found) > AMBIGUOUS_SHOWN_MAX else ""
+        fail(f"{text!r}: several ids begin with this, give more digits:{shown}{more}")
+    if not found:
+        raise NotFound(f"there is no task whose id begins with {text}: it was purged, or never existed")
+    return str(found[0].id)
+
+
+def only_ids(given: Given, limit: int | None) -> None:
+    if str(given) or limit is not None:
+        raise typer.BadParameter("give ids or a filter, not both")
+
+
+def need_filter(given: Given) -> None:
+    """Raises BadParameter: there is none, or one that would be met by more than was
+    meant, as with a variable that is not set."""
+    for field in attrs.fields(Given):
+        value = getattr(given, field.name)
+        if value is not None and not "".join(value).strip(" ,"):
+            raise typer.BadParameter("it is empty; omit the option to mean all", param_hint=_option(field.name))
+    if not str(given):
+        raise typer.BadParameter("give ids, or a filter such as --state dead --queue NAME")

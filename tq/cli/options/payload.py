@@ -1,0 +1,120 @@
+"""The payload of ``tq submit``: where it comes from, and what is wrong with it for the task that it is meant for.
+
+Handlers of other languages take any bytes, so nothing is refused here for its content; it is said. Tasks of
+``@app.task`` take a JSON object with their arguments, and have a name with a point in it, ``module.function``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import attrs
+
+from tq.cli.base import USAGE, fail
+from tq.cli.console import say
+
+JSON = "application/json"
+MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
+"""Byte-order marks: of UTF-8, as Windows writes it, and of UTF-16."""
+
+
+@attrs.frozen
+class Payload:
+    """data: as it is sent. doubt: why its task may refuse it; empty: nothing is known against it."""
+
+    data: bytes
+    doubt: str = ""
+
+
+def read(text: str, type: str, content_type: str | None) -> Payload:
+    """TEXT, @FILE or -, as it was typed: bytes that are no text are sent as they are."""
+    data = _bytes(text)
+    if text.startswith("@") and not data:
+        return Payload(data, f"{text[1:]} is empty, and so is the payload")
+    if content_type is not None and content_type.partition(";")[0].strip().lower() != JSON:
+        return Payload(data)
+    data = _without_mark(data)
+    wrong = _not_json(data)
+    if not wrong:
+        is_object = data.lstrip().startswith(b"{") or not data
+        if is_object or not _is_python(type):
+            return Payload(data)
+        wrong = "is JSON, but not an object with the arguments"
+    if text[:1] not in ("@", "-") and os.path.isfile(text):
+        return Payload(
+            data, f"the payload is the text {text!r}; to send the file of that name, write --payload @{text}"
+        )
+    if content_type is None and not _is_python(type) and data.lstrip()[:1] not in (b"{", b"["):
+        return Payload(data)
+    example = """, as in '{"name": "value"}'""" if _is_python(type) else ""
+    return Payload(data, f"the payload {wrong}: {type} may refuse it. Write JSON{example}, or say its --content-type")
+
+
+def read_json(text: str) -> bytes:
+    """TEXT, @FILE or -, as it was typed, which must be JSON. The same value gives the same bytes."""
+    data = _without_mark(_bytes(text))
+    wrong = _not_json(data) if data else "is empty"
+    if wrong:
+        fail(f"the answer {wrong}. A text stands in quotes: '\"yes\"'", USAGE)
+    return json.dumps(json.loads(data), ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def _is_python(type: str) -> bool:
+    return "." in type
+
+
+def _bytes(text: str) -> bytes:
+    if text == "@":
+        fail("write the name of a file behind @, as in --payload @month.json", USAGE)
+    if text != "-" and not text.startswith("@"):
+        try:
+            return text.encode()
+        except UnicodeEncodeError:  # the shell had bytes that are no text
+            return os.fsencode(text)
+    if text == "-" and sys.stdin.isatty():
+        say("type the payload; Ctrl-D on a line of its own ends it")
+    try:
+        return sys.stdin.buffer.read() if text == "-" else Path(text[1:]).expanduser().read_bytes()
+    except (OSError, ValueError, RuntimeError) as error:  # RuntimeError: ~nobody
+        source = "standard input" if text == "-" else text[1:]
+        fail(f"cannot read the payload from {source}: {getattr(error, 'strerror', None) or error}")
+
+
+def _without_mark(data: bytes) -> bytes:
+    """JSON that a program of Windows has saved, as readers of JSON want it; all else stays as it is."""
+    if not data.startswith(MARKS):
+        return data
+    from tq.util.user_files import text_of
+
+    try:
+        text = text_of(data)
+        json.loads(text)
+    except ValueError:
+        return data
+    return text.encode()
+
+
+def _no_constant(name: str) -> None:
+    raise ValueError(name)  # NaN and Infinity are Python's own
+
+
+def _not_json(data: bytes) -> str:
+    """What is wrong; empty: it is JSON, or nothing."""
+    if not data:
+        return ""
+    try:
+        json.loads(data.decode(), parse_constant=_no_constant)
+    except UnicodeDecodeError as error:
+        return f"is not UTF-8 text (byte {error.start + 1}); save it as UTF-8"
+    except json.JSONDecodeError as error:
+        from tq.config import alien
+
+        if found := alien(data.decode()[error.pos : error.pos + 1]):
+            return f"is not JSON: it has {found}; type it again"
+        return f"is not JSON ({error.msg}, line {error.lineno}, column {error.colno})"
+    except (ValueError, RecursionError):
+        return "is not JSON that can be read"
+    return ""

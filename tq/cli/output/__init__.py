@@ -1,0 +1,1 @@
+"""Formatting of command output for terminals and pipes."""

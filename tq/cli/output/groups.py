@@ -1,0 +1,44 @@
+"""A group where a task may stand, as ``tq status`` shows it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.cli.base import Format, World
+from tq.cli.output import render
+from tq.model.enums import STATE_NAMES
+
+FIELDS = (
+    "id", "name", "state", "cancelling", "reason", "members", "open", "group", "queues", "created_at", "ended_at"
+)  # fmt: skip
+BESIDE = frozenset({"total", "failed"})
+
+
+def describe(here: World, info: Any, row: dict[str, Any]) -> None:
+    shown = {**row, **row["more"], "name": info.type, "members": members_words(info.members)}
+    render.record(here, Format.TABLE, shown, FIELDS)
+
+
+def members_words(members: dict[str, int]) -> str:
+    """``10: 7 completed, 2 pending, 1 dead``"""
+    names = [*reversed(STATE_NAMES), *[name for name in members if name not in STATE_NAMES and name not in BESIDE]]
+    parts = [f"{members[name]:,} {name}" for name in names if members.get(name)]
+    return f"{members['total']:,}" + (f": {', '.join(parts)}" if parts else "")
+
+
+def what_next(facts: dict[str, Any]) -> list[str]:
+    id = facts["id"]
+    match facts["state"]:
+        case "running":
+            first = facts.get("waits_for")
+            return [
+                *([f"tq explain {first[0][0]} says why that one is where it is"] if first else []),
+                f"tq cancel {id} cancels all members",
+            ]
+        case "completed":
+            return []
+    first = facts.get("failed_members")
+    return [
+        *([f"tq explain {first[0][0]} says what went wrong with the first"] if first else []),
+        f"tq retry {id} runs again the members that did not complete, and then what waits for all of them",
+    ]

@@ -1,0 +1,260 @@
+"""How an answer is printed: a table for people, TSV for pipes, one JSON or YAML document for programs.
+
+Bytes in JSON and YAML: ``{"text": ...}`` where they are UTF-8, else ``{"base64": ...}``. Times are epoch seconds there;
+in pipes UTC; on a terminal, how long ago.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import Format, World
+from tq.cli.console import echo, echo_fields, has_all, one_line, safe, safe_json, say, wrapped
+
+Row = dict[str, Any]
+
+STATE_COLOURS = {
+    "pending": "yellow", "scheduled": "blue", "waiting": "blue", "running": "cyan", "cancelling": "magenta",
+    "completed": "green", "dead": "red", "cancelled": "magenta", "expired": "magenta", "skipped": "magenta",
+}  # fmt: skip
+NOTHING_AT_ZERO = ("attempt", "crashes", "snoozes", "waiting", "completed")
+"""Not worth a place on a terminal then."""
+IDS = ("id", "operation")
+"""First columns that are shortened to their first digits, where others have no room."""
+ID_CELLS = (18, 23)
+"""Of a UUID: its time and 12 bits more, 14 bits more."""
+PATHS = ("place", "type", "types")
+"""They begin with a folder or a module, and end with what tells them apart."""
+WHOLE = ("state", "next", "next_utc")
+"""Texts that are never shortened."""
+VALUE_CELLS_MAX = 400
+"""More of a payload or result is not shown on a terminal."""
+
+
+def document(value: Any, form: Format) -> None:
+    """One document on standard output."""
+    if form is Format.YAML:
+        from tq.cli.output import yaml_text
+
+        text = yaml_text.dump(value)
+        echo((text if has_all(text) else yaml_text.dump(value, ascii=True)).rstrip("\n"))
+    else:
+        echo(_json(value, indent=2))
+
+
+def line(value: Any) -> None:
+    """One JSON document on a line of its own, for streams."""
+    echo(_json(value))
+
+
+def _json(value: Any, indent: int | None = None) -> str:
+    text = safe_json(json.dumps(value, ensure_ascii=False, indent=indent))
+    return text if has_all(text) else json.dumps(value, indent=indent)
+
+
+def rows(
+    world: World,
+    form: Format,
+    found: Sequence[Row],
+    columns: Sequence[str],
+    shown: Sequence[str] | None = None,
+    lines_max: int | None = None,
+) -> None:
+    """A list of records.
+
+    columns: of the lines in a pipe; JSON and YAML have all of each record. shown: those of the table on a terminal, in
+    the order of their weight (``table.py``). lines_max: so many lines of a terminal it may take.
+    """
+    if form is not Format.TABLE:
+        document(list(found), form)
+    elif world.is_terminal():
+        _table(world, found, shown or columns, lines_max)
+    else:
+        echo("\t".join(columns))
+        for row in found:
+            cells = [cell(name, row.get(name)) for name in columns]
+            echo("\t".join(text.replace("\t", " ").replace("\n", " ") for text in cells))
+
+
+def record(
+    world: World, form: Format, value: Row, names: Sequence[str] | None = None, lines_max: int | None = None
+) -> None:
+    """One record: a line for each field that says something. lines_max: so many lines of a terminal it may take."""
+    if form is not Format.TABLE:
+        document(value, form)
+        return
+    on_terminal = world.is_terminal()
+    fields = [(name, cell(name, value.get(name))) for name in names or list(value)]
+    fields = [
+        (name, text)
+        for name, text in fields
+        if text != "" and not (on_terminal and (value[name] is False or (name in NOTHING_AT_ZERO and value[name] == 0)))
+    ]
+    cut = fields if lines_max is None or not on_terminal else fields[: max(1, lines_max)]
+    width = max((len(name) for name, _text in fields), default=0)
+    for name, text in cut:
+        if not on_terminal:
+            echo_fields(name, text)
+            continue
+        item = value[name]
+        since = f"  ({_when(item, world)})" if name.endswith("_at") and isinstance(item, float) else ""
+        colour = STATE_COLOURS.get(text) if name == "state" else None
+        put(world, f"{name:<{width}}  {painted(world, _short(text), colour)}{since}")
+    say_hidden(len(fields) - len(cut), [])
+
+
+def _when(epoch: float, world: World) -> str:
+    text = times.ago(epoch, world.now())
+    return text if text.startswith("in ") else f"{text} ago"
+
+
+def _short(text: str) -> str:
+    """What a terminal bears of it."""
+    cut = one_line(text[: VALUE_CELLS_MAX + 1])
+    if len(text) <= VALUE_CELLS_MAX:
+        return cut
+    return f"{cut[:VALUE_CELLS_MAX]}… ({len(text):,} characters; all of it: --output json)"
+
+
+def cell(name: str, value: Any) -> str:
+    """A value as a table has it; what says nothing is empty."""
+    if value is None or value == [] or value == {}:
+        return ""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, float) and name.endswith("_at"):
+        return times.moment(value)
+    if isinstance(value, float):
+        return f"{value:g}"
+    if isinstance(value, dict) and set(value) == {"text"}:
+        return str(value["text"])
+    if isinstance(value, dict) and set(value) == {"base64"}:
+        return f"base64:{value['base64']}"
+    if isinstance(value, (list, tuple)) and all(isinstance(item, str) for item in value):
+        return ",".join(value)
+    if isinstance(value, (dict, list, tuple)):
+        return json.dumps(value, ensure_ascii=False)
+    return str(value)
+
+
+def put(world: World, text: str = "", *, nl: bool = True) -> None:
+    """Write a line that may contain ``painted`` parts. Callers pass users' text through ``one_line`` first."""
+    echo(safe(text, keep_colours=world.is_terminal()), nl=nl, is_drawn=True)
+
+
+def tell(world: World, text: str, indent: int = 0) -> None:
+    """Write a sentence, wrapped on a terminal. Its later lines are indented, so that none looks like a new item."""
+    text = text.replace("\t", " ").replace("\n", "\n" + " " * max(2, indent))
+    put(world, wrapped(text, world.size()[0], indent) if world.is_terminal() else text)
+
+
+def painted(world: World, text: str, colour: str | None, *, bold: bool = False) -> str:
+    """In colour, where that is wanted."""
+    if not world.has_colour() or (colour is None and not bold):
+        return text
+    return typer.style(text, fg=colour, bold=bold or None)
+
+
+def short_error(error: Sequence[str] | None) -> str:
+    """``Away: no disk is there``, of a class with its module; empty if there is none.
+    ``--error`` finds it without the module, too."""
+    if not error:
+        return ""
+    kind, message = error[0].rpartition(".")[2], error[1] if len(error) > 1 else ""
+    return f"{kind}: {message}" if message else kind
+
+
+def octets(value: bytes | None) -> Any:
+    """Bytes for JSON and YAML."""
+    if value is None:
+        return None
+    try:
+        return {"text": value.decode()}
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(value).decode()}
+
+
+def plain(value: Any, name: str = "") -> Any:
+    """A record of the client, or a part of one, as JSON has it."""
+    from tq.client.to_json import plain
+
+    return plain(value, octets, name)
+
+
+# ---- tables on a terminal ----------------------------------------------------------------------------
+
+
+def _table(world: World, found: Sequence[Row], names: Sequence[str], lines_max: int | None) -> None:
+    from tq.cli.output.table import Cell, Column, draw
+
+    width = world.size()[0]
+    cut = found if lines_max is None else found[: max(1, lines_max - 1)]
+    cells = [[Cell(*_terminal_cell(world, name, row.get(name))) for name in names] for row in cut]
+    columns = [_column(name, [row.get(name) for row in cut]) for name in names]
+    drawn = draw([Column(*column) for column in columns], cells, width)
+    if drawn.hidden and names[0] in IDS:
+        short = first_digits([row[0].text for row in cells])
+        cells = [[Cell(id), *row[1:]] for id, row in zip(short, cells, strict=True)]
+        drawn = draw([Column(*column) for column in columns], cells, width)
+    hidden = hidden_words(drawn.hidden)
+    lines_more = wrapped(hidden, width).count("\n")
+    if lines_max is not None and lines_more and len(found) + 1 + lines_more > lines_max:
+        cut = found[: max(1, lines_max - 1 - lines_more)]
+        drawn.lines[len(cut) + 1 :] = []
+    for pieces in drawn.lines:
+        texts = [piece.text for piece in pieces]
+        texts[-1] = texts[-1].rstrip()
+        styles = [piece.style for piece in pieces]
+        put(world, "".join(_styled(world, text, style) for text, style in zip(texts, styles, strict=True)))
+    say_hidden(len(found) - len(cut), drawn.hidden)
+
+
+def first_digits(ids: Sequence[str]) -> list[str]:
+    """Enough to tell them apart, and for any command."""
+    cells = next((cells for cells in ID_CELLS if len({id[:cells] for id in ids}) == len(ids)), None)
+    return [id[:cells] for id in ids]
+
+
+def hidden_words(columns: Sequence[str]) -> str:
+    return f"no room for {', '.join(columns)}: widen the terminal, or --output json" if columns else ""
+
+
+def say_hidden(rows: int, columns: Sequence[str]) -> None:
+    """What the terminal had no room for."""
+    if rows:
+        say(f"and {rows:,} more that have no room here")
+    if columns:
+        say(hidden_words(columns))
+
+
+def _styled(world: World, text: str, style: str | None) -> str:
+    return painted(world, text, None, bold=True) if style == "bold" else painted(world, text, style)
+
+
+def _column(name: str, values: Sequence[Any]) -> tuple[str, bool, bool, bool]:
+    """Title, whether it is a text that may be shortened, whether it is of numbers, whether the end matters most."""
+    is_number = all(
+        isinstance(value, (int, float)) and not isinstance(value, bool) for value in values if value is not None
+    )
+    is_text = not is_number and name not in WHOLE
+    return (
+        name.removesuffix("_at").removesuffix("_total").replace("_", " "),
+        is_text,
+        is_number and not name.endswith("_at"),
+        name in PATHS,
+    )
+
+
+def _terminal_cell(world: World, name: str, value: Any) -> tuple[str, str | None]:
+    if isinstance(value, float) and name.endswith("_at"):
+        return times.ago(value, world.now()), None
+    if value == 0 and name in NOTHING_AT_ZERO:
+        return "", None
+    text = safe(cell(name, value))
+    return text, STATE_COLOURS.get(text) if name == "state" else None

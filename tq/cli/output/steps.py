@@ -1,0 +1,63 @@
+"""``tq status``: what a task remembers of its run."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.cli import times
+from tq.cli.base import Format, World
+from tq.cli.console import echo_fields
+from tq.cli.output import render
+from tq.errors import NotFound, Unsupported
+
+SHOWN: Final = ("step", "result", "took", "started_at", "tasks", "undo")
+
+
+def steps_of(client: Any, id: str) -> list[Any]:
+    """Empty of most tasks, and where the broker is too old to remember any."""
+    from tq.client.operations.steps import joined
+
+    found: list[Any] = []
+    cursor = None
+    while True:
+        try:
+            page = client.steps(id, cursor=cursor)
+        except (NotFound, Unsupported):  # of a group; purged meanwhile
+            return joined(found)
+        found += page.steps
+        cursor = page.cursor
+        if cursor is None:
+            return joined(found)
+
+
+def describe(here: World, steps: list[Any], ended_at: float | None) -> None:
+    """Those of a task, if there are any. ended_at: of the task."""
+    if not steps:
+        return
+    rows = [_row(step, ended_at or here.now()) for step in steps]
+    if here.is_terminal():
+        render.put(here)
+        render.rows(here, Format.TABLE, rows, [name for name in SHOWN if any(row[name] for row in rows)])
+        return
+    for row in rows:
+        told = [f"{name} {render.cell(name, row[name])}" for name in SHOWN[1:] if row[name]]
+        echo_fields("step", row["step"], *told)
+
+
+def _row(step: Any, now: float) -> dict[str, Any]:
+    result = render.short_error(step.error) if step.error else render.cell("result", render.octets(step.result))
+    took = "" if step.ended_at is None else times.span(max(0.0, min(now, step.ended_at) - step.started_at))
+    if step.outcome == "cut_off":
+        result = "cut off by a time-out"
+    elif step.has_timed_out(now):
+        result = "timed out"
+    elif step.outcome is None and step.ended_at is not None and step.ended_at > now:
+        result = f"until {times.moment(step.ended_at)}"
+    return {
+        "step": step.name,
+        "result": result,
+        "took": took,
+        "started_at": step.started_at,
+        "tasks": step.tasks,
+        "undo": step.undo,
+    }

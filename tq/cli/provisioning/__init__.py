@@ -1,0 +1,1 @@
+"""Generation of configuration files and certificates for nodes."""

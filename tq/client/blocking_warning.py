@@ -1,0 +1,85 @@
+"""Blocking waits in a coroutine: its event loop stands still meanwhile. Who harms
+himself so is warned, a handler is refused."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import warnings
+from collections.abc import Callable
+from typing import Any, Final
+
+from tq.errors import InvalidState
+from tq.util.event_loop import loop_here
+
+WAIT: Final = "`await handle.aresult()` or `await handle.acancel(wait=...)`, with an AsyncClient `await client.wait()`"
+EVENTS: Final = (
+    "`async for` with `as_completed(handles)` or `handle.aevents()`, with an AsyncClient `async for event in events`"
+)
+
+
+class CallerGone(BaseException):
+    """Ends a wait that a thread does for a coroutine, when that was cancelled and nobody wants the answer. No
+    ``Exception``: nothing is repeated for it."""
+
+
+class _Caller(threading.local):
+    """gone: set when the coroutine is for which this thread waits; None: it waits for itself."""
+
+    gone: threading.Event | None = None
+
+
+CALLER: Final = _Caller()
+
+
+def call_for(gone: threading.Event, call: Callable[[], Any]) -> Any:
+    """In the thread that does it."""
+    CALLER.gone = gone
+    try:
+        return call()
+    finally:
+        CALLER.gone = None
+
+
+class _Handlers(threading.local):
+    """
+    Attributes:
+        count: coroutines of handlers that are under way in this thread. No context variable: a worker gives
+            up the runner of a job that has set one.
+    """
+
+    count = 0
+
+
+_HANDLERS: Final = _Handlers()
+
+
+def runs_here() -> bool:
+    """An event loop runs in this thread, and has something else to do. That of a
+    notebook, which runs each cell, has not."""
+    loop = loop_here()
+    return loop == "trio" or (loop == "asyncio" and "ipykernel" not in sys.modules)
+
+
+def handler_begins() -> None:
+    _HANDLERS.count += 1
+
+
+def handler_ends() -> None:
+    _HANDLERS.count -= 1
+
+
+def is_handler() -> bool:
+    """A worker's event loop runs here: a wait would hold up other tasks, or for ever the one that is waited for."""
+    return _HANDLERS.count > 0 and runs_here()
+
+
+def tell(instead: str) -> None:
+    """Who is about to wait so. Raises InvalidState in a handler, where others would pay for it."""
+    text = f"waiting here blocks the event loop, and everything else that runs on it: write {instead}"
+    if is_handler():
+        raise InvalidState(text, detail={"instead": instead})
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tq."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(text, RuntimeWarning, stacklevel=level)  # at the line of who called us

@@ -1,0 +1,126 @@
+"""Finds out which cluster the broker addresses from another process belong to."""
+
+from __future__ import annotations
+
+import enum
+import socket
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from tq.client.effects import Verb
+from tq.client.ids import to_bytes
+from tq.client.operations.submits import Submits
+from tq.client.sync_client import Client, verb
+from tq.errors import BrokerUnavailable, InvalidRequest, TqError, Unauthenticated
+from tq.net.options import Access
+from tq.net.tls import Tls
+from tq.protocol import messages as m
+from tq.protocol.addresses import UNIX, Address, parse_one, show
+from tq.protocol.peer import FINGERPRINT, RESTORED_INDEX_MIN, fingerprint
+
+PROBE_S: Final = 2.0
+_KEY_REQUIRED: Final = "key required"
+"""Replaces the fingerprint of a broker of 0.3.0 or older, which identifies itself only to clients with an API key."""
+
+
+class Match(enum.Enum):
+    """How some broker addresses relate to a client's cluster."""
+
+    SAME = enum.auto()
+    OTHER = enum.auto()
+    ALIKE = enum.auto()
+    """Both belong to old brokers that require an API key, so they cannot be told apart."""
+    UNKNOWN = enum.auto()
+    """Something responds there, but it does not identify its cluster."""
+    UNREACHABLE = enum.auto()
+
+
+def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
+    """Return how ``brokers`` relate to the cluster of ``client``.
+
+    They match if one of them is, or resolves to, an address that the client was given or that its cluster advertises.
+    Otherwise a broker at these addresses is asked for its cluster. It never receives the client's API key.
+
+    Raises:
+        TqError: the client's own cluster did not respond within ``timeout`` seconds.
+    """
+    try:
+        addresses = [parse_one(broker) for broker in brokers]
+    except InvalidRequest:
+        return Match.UNKNOWN
+    if not set(addresses).isdisjoint(client.known_addresses):
+        return Match.SAME
+    _applied_index(client, timeout)
+    if not _resolved(addresses).isdisjoint(_resolved(client.known_addresses)):
+        return Match.SAME
+    tls = client.tls_settings
+    found = _identify(addresses, tls)
+    if isinstance(found, Match):
+        return found
+    if found == _KEY_REQUIRED:
+        return Match.ALIKE if _identify(client.known_addresses, tls) == _KEY_REQUIRED else Match.UNKNOWN
+    return Match.SAME if found == _fingerprint_of(client) else Match.OTHER
+
+
+def restored_at_ms(client: Client, timeout: float) -> int | None:
+    """Return the approximate time at which the client's cluster was restored, or None if it never was.
+
+    Raises:
+        TqError: the cluster did not respond within ``timeout`` seconds.
+    """
+    index = _applied_index(client, timeout)
+    return index // 1_000 if index >= RESTORED_INDEX_MIN else None
+
+
+@verb
+def _applied_index(verbs: Submits, timeout: float) -> Verb[int]:
+    return (yield from verbs.ask(m.Ping, m.PingReply, timeout)).index
+
+
+def _resolved(addresses: Iterable[Address]) -> set[Address]:
+    """Return the addresses together with the IP addresses of their host names."""
+    found = set(addresses)
+    for host, port in [address for address in found if not address[0].startswith(UNIX)]:
+        try:
+            found.update((str(info[4][0]), port) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except (OSError, UnicodeError):  # The name may exist only on another network. It is still compared as text.
+            continue
+    return found
+
+
+def _identify(addresses: Sequence[Address], own_tls: Tls | None) -> str | Match:
+    """Return the fingerprint of the cluster at ``addresses``, or the reason why there is none."""
+    reason = Match.UNREACHABLE
+    for tls in (own_tls, Tls(None) if own_tls is None else None):  # A load balancer may add or remove TLS.
+        try:
+            with _Probe(addresses, tls) as probe:
+                _applied_index(probe, PROBE_S)
+                return _fingerprint_of(probe) or Match.UNKNOWN
+        except Unauthenticated as error:
+            return str(error.detail.get(FINGERPRINT, _KEY_REQUIRED))
+        except TqError as error:
+            if not isinstance(error, BrokerUnavailable):
+                reason = Match.UNKNOWN
+    return reason
+
+
+def _fingerprint_of(client: Client) -> str | None:
+    return None if client.cluster_id is None else fingerprint(to_bytes("cluster_id", client.cluster_id))
+
+
+class _AnonymousAccess(Access):
+    def auth(self) -> None:
+        return None
+
+
+class _Probe(Client):
+    """A client that ignores the API key in the environment, because its addresses may belong to anyone."""
+
+    def __init__(self, addresses: Sequence[Address], tls: Tls | None) -> None:
+        self._tls = tls
+        super().__init__([show(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
+
+    def _begin(self) -> None:
+        self._access = _AnonymousAccess([show(address) for address in self._access.addresses], tls=False)
+        self._access.tls = self._tls
+        super()._begin()

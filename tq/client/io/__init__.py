@@ -1,0 +1,1 @@
+"""Drivers that run client operations on sockets, threads and event loops."""

@@ -1,0 +1,1 @@
+"""Client operations, written once for the synchronous and asynchronous clients."""

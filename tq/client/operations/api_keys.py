@@ -1,0 +1,345 @@
+"""Client methods and records for API keys and the audit log.
+
+The client generates each secret and registers only its hash with the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.auth import api_keys, passwords
+from tq.auth.api_keys import ApiKey
+from tq.auth.permissions import ROLES, named, names_of
+from tq.client.effects import Verb
+from tq.client.operations.base import Asking
+from tq.client.validation import absolute_ms, duration_ms, text, texts, whole
+from tq.errors import InvalidRequest, InvalidState, NotFound
+from tq.protocol import messages as m
+from tq.util.redact import id_of
+
+KEEP_DEFAULT: Final = 86_400.0
+"""Seconds for which the old secret of a rotated key stays good: time to hand out the new one."""
+
+
+@attrs.frozen
+class KeyInfo:
+    """An API key's permissions and status.
+
+    Times are Unix timestamps.
+
+    Attributes:
+        id: The key's ID, which is not secret.
+        name: The key's human-readable name.
+        permissions: The names of the key's permissions.
+        queues: The queue name patterns that the key is restricted to. Empty means all queues.
+        rate: The limit on submitted tasks and other requests per second on each node, or None.
+        by: Who created the key.
+        created_at: When the key was created.
+        expires_at: When the key expires, or None if it does not.
+        ended_at: When the key expired or was revoked, or None if it is still valid.
+        revoked: Whether the key was revoked.
+        old_secret_until: After a rotation, when the previous secret stops working.
+        used_at: When the key was last used, if known.
+        key: The full secret key. Only ``create_key`` and ``rotate_key`` return it, and you cannot retrieve it later.
+        more: Fields from a newer broker that this client version does not recognize.
+    """
+
+    id: str
+    name: str
+    permissions: tuple[str, ...]
+    queues: tuple[str, ...] = ()
+    rate: int | None = None
+    by: str = ""
+    created_at: float = 0.0
+    expires_at: float | None = None
+    ended_at: float | None = None
+    revoked: bool = False
+    old_secret_until: float | None = None
+    used_at: float | None = None
+    key: str | None = attrs.field(default=None, repr=False)
+    more: dict[str, Any] = attrs.field(factory=dict)
+
+    @property
+    def role(self) -> str:
+        """The role that matches the key's permissions, or the comma-separated permissions if no role matches."""
+        permissions = named(name for name in self.permissions if name in names_of(named(["admin"])))
+        return next((role for role, meant in ROLES.items() if meant == permissions), ",".join(self.permissions))
+
+
+@attrs.frozen
+class Visitor:
+    """A client's identity and permissions, as returned by ``Client.who_am_i``.
+
+    Attributes:
+        name: The name of the client's API key. Empty if the client has no key and the brokers do not require one.
+        permissions: The names of the client's permissions.
+        queues: The queue name patterns that the client is restricted to. Empty means all queues.
+    """
+
+    name: str
+    permissions: tuple[str, ...]
+    queues: tuple[str, ...] = ()
+
+
+@attrs.frozen
+class Change:
+    """An entry in the audit log, as returned by ``Client.audit``.
+
+    Attributes:
+        number: The entry's sequence number.
+        changed_at: When the change was made, as a Unix timestamp.
+        by: The name of the API key that made the change.
+        address: The network address that the request came from.
+        what: The kind of change, such as ``queue.set``.
+        facts: The details of the change.
+        outcome: The error code if the change failed, otherwise an empty string.
+    """
+
+    number: int
+    changed_at: float
+    by: str
+    address: str
+    what: str
+    facts: dict[str, Any]
+    outcome: str
+
+
+class KeyVerbs(Asking):
+    def create_key(
+        self,
+        name: str,
+        role: str | Iterable[str] = "app",
+        *,
+        queues: Iterable[str] = (),
+        expires_in: float | None = None,
+        rate: int | None = None,
+        key: str | None = None,
+        timeout: float | None = None,
+    ) -> Verb[KeyInfo]:
+        """Create an API key and register it with the cluster.
+
+        Registering the same ``key`` again with the same permissions has no effect.
+
+        Args:
+            name: A human-readable name, which must be unique among the valid keys.
+            role: ``"app"`` (the default), ``"worker"``, ``"viewer"``, ``"operator"`` or ``"admin"``, or a list of
+                permission names.
+            queues: Restrict the key to queues that match these patterns, such as ``"mail"`` or ``"mail.*"``. Defaults
+                to all queues.
+            expires_in: Seconds until the key expires. By default, it does not expire.
+            rate: The limit on submitted tasks and other requests per second on each node. Defaults to no limit.
+            key: A previously generated key to register, or ``NAME:SECRET`` for a secret that you chose. By default, the
+                client generates a new key.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The key's details. Save its ``key`` attribute, because you cannot retrieve the secret later.
+
+        Raises:
+            Conflict: Another key has this name, or this key is already registered with different permissions.
+            InvalidState: This key has expired or was revoked.
+        """
+        chosen = passwords.parse(key) if isinstance(key, str) else None
+        if chosen is not None and chosen.name != name:
+            raise InvalidRequest("the key must begin with its name", detail={"field": "key"})
+        made = api_keys.new(self.random) if key is None or chosen is not None else api_keys.parse(key)
+        asked = {
+            "id": made.id,
+            "name": text("name", name),
+            "secret": _secret(made) if chosen is None else ["bcrypt", passwords.hashed(chosen.secret)],
+            "permissions": _permissions(role),
+            "queues": list(texts("queues", queues)),
+            "expires_in_ms": None if expires_in is None else duration_ms("expires_in", expires_in, 1),
+            "rate": None if rate is None else whole("rate", rate, 1, limits.KEY_RATE_MAX),
+        }
+        found = yield from self._change_key("create", asked, timeout)
+        return attrs.evolve(found, key=made.text if chosen is None else key)
+
+    def who_am_i(self, *, timeout: float | None = None) -> Verb[Visitor]:
+        """Return the name, permissions and queue restrictions of this client's API key.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        reply = yield from self.ask(m.WhoAmI, m.WhoAmIReply, timeout)
+        return Visitor(reply.name, tuple(reply.permissions), tuple(reply.queues))
+
+    def log_in(self, *, timeout: float | None = None) -> Verb[str]:
+        """Return a temporary token that you can use as ``api_key`` instead of this client's API key.
+
+        The token is valid for 12 hours, or until the API key expires or is revoked.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            InvalidRequest: This client did not authenticate with an API key.
+        """
+        reply = yield from self.ask(m.LogIn, m.LogInReply, timeout)
+        if reply.login is None:
+            raise InvalidRequest("this client has shown no key: a login takes the place of one")
+        return reply.login
+
+    def list_keys(self, *, timeout: float | None = None) -> Verb[list[KeyInfo]]:
+        """Return all API keys, oldest first, including expired and revoked keys that are still on record.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        reply = yield from self.ask(lambda rid: m.Keys(rid, "list"), m.KeysReply, timeout)
+        return [_key_info(row) for row in reply.keys]
+
+    def revoke_key(self, key: str, *, timeout: float | None = None) -> Verb[KeyInfo]:
+        """Revoke an API key immediately.
+
+        Connections that use the key are closed, and the tasks held by its workers return to their queues.
+
+        Args:
+            key: The key's name or ID. You can also pass a leaked key itself, in which case only its ID is sent.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The revoked key's details.
+
+        Raises:
+            NotFound: The key does not exist.
+        """
+        id = id_of(text("key", key))
+        try:
+            return (yield from self._change_key("revoke", {"key": id}, timeout))
+        except NotFound as error:
+            if id == key:
+                raise
+            hint = (
+                "if it stands in auth.admin_key_file of a node, replace it there (tq keys new), within a minute it ends"
+            )
+            raise NotFound(f"{error.message}: {hint}", detail=error.detail) from None
+
+    def rotate_key(
+        self, key: str, *, keep: float = KEEP_DEFAULT, secret: str | None = None, timeout: float | None = None
+    ) -> Verb[KeyInfo]:
+        """Replace an API key's secret, keeping its name and permissions.
+
+        Args:
+            key: The key's name or ID.
+            keep: Seconds for which the old secret remains valid. Defaults to one day. Use 0 after a leak, which also
+                disconnects the clients that use the old secret.
+            secret: The new key, if you generated it beforehand. By default, the client generates it.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The key's details. Save its ``key`` attribute, because you cannot retrieve the new secret later.
+
+        Raises:
+            NotFound: The key does not exist.
+            InvalidState: The key has expired or was revoked.
+        """
+        key = id_of(text("key", key))
+        if secret is None:
+            made = api_keys.new(self.random, living((yield from self.list_keys(timeout=timeout)), key).id)
+        else:
+            made = api_keys.parse(secret)
+        asked = {"key": made.id, "secret": _secret(made), "keep_ms": duration_ms("keep", keep, 0)}
+        found = yield from self._change_key("rotate", asked, timeout)
+        return attrs.evolve(found, key=made.text)
+
+    def audit(
+        self,
+        *,
+        by: str | None = None,
+        what: str | None = None,
+        since: float | None = None,
+        limit: int = 100,
+        timeout: float | None = None,
+    ) -> Verb[list[Change]]:
+        """Return entries from the audit log of administrative changes, newest first.
+
+        Args:
+            by: Return only changes made with the API key of this name.
+            what: Return only this kind of change, such as ``"queue.set"``, or kinds with this prefix, such as
+                ``"queue"``.
+            since: Return only changes made since this Unix timestamp.
+            limit: The maximum number of entries. Defaults to 100.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        whole("limit", limit, 1)
+        wanted: dict[str, Any] = {}
+        if by is not None:
+            wanted["by"] = text("by", by)
+        if what is not None:
+            wanted["what"] = text("what", what)
+        if since is not None:
+            wanted["since_ms"] = absolute_ms("since", since)
+        found: list[Change] = []
+        before: int | None = None
+        while True:
+
+            def make(rid: int, before: int | None = before) -> m.Message:
+                return m.Audit(rid, before, wanted)
+
+            reply = yield from self.ask(make, m.AuditReply, timeout)
+            found += [_change_of(row) for row in reply.rows]
+            before = reply.before
+            if before is None or len(found) >= limit:
+                return found[:limit]
+
+    def _change_key(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Verb[KeyInfo]:
+        reply = yield from self.ask(lambda rid: m.Keys(rid, change, arguments), m.KeysReply, timeout)
+        return _key_info(reply.keys[0])
+
+
+def living(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
+    """Return the valid key with this ID or name. The name of an expired or revoked key can be reused.
+
+    Raises:
+        NotFound: No key has this ID, and no valid key has this name.
+        InvalidState: The key with this ID has expired or was revoked.
+    """
+    for one in keys:
+        if one.ended_at is None and key in (one.id, one.name):
+            return one
+        if key == one.id:
+            raise InvalidState(f"key {one.id} has ended: make a new one")
+    raise NotFound(f"there is no key {key[: limits.NAME_CHARS_MAX]!r}")
+
+
+def _secret(key: ApiKey) -> list[object]:
+    return ["sha256", key.hash]
+
+
+def _permissions(role: str | Iterable[str]) -> list[str]:
+    if not isinstance(role, str):
+        return list(texts("role", role))
+    if role not in ROLES:
+        raise InvalidRequest.of("role", role, f"must be {', '.join(ROLES)}, or a list of permissions")
+    return names_of(ROLES[role])
+
+
+_FIELDS: Final = {field.name for field in attrs.fields(KeyInfo)}
+_TIMES: Final = {
+    "created_ms": "created_at",
+    "expires_ms": "expires_at",
+    "ended_ms": "ended_at",
+    "used_ms": "used_at",
+    "old_secret_until_ms": "old_secret_until",
+}
+
+
+def _key_info(row: dict[str, Any]) -> KeyInfo:
+    values: dict[str, Any] = {}
+    for name, value in row.items():
+        is_time = name in _TIMES and value is not None
+        values[_TIMES.get(name, name)] = value / 1000 if is_time else value
+    values["permissions"], values["queues"] = tuple(values["permissions"]), tuple(values["queues"])
+    more = {name: values.pop(name) for name in list(values) if name not in _FIELDS}
+    return KeyInfo(**values, more=more)
+
+
+def _change_of(row: dict[str, Any]) -> Change:
+    return Change(
+        row["number"], row["time_ms"] / 1000, row["by"], row["address"], row["what"], row["facts"], row["outcome"]
+    )  # fmt: skip

@@ -1,0 +1,282 @@
+"""Client methods for bulk operations (jobs), which retry, purge or cancel all tasks that match a filter.
+
+``legacy_jobs.py`` provides fallbacks for older brokers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Literal, Unpack
+
+from tq import limits
+from tq.client import decode
+from tq.client.core import Make
+from tq.client.effects import Ask, Pause, Verb, bind, expect
+from tq.client.filters import Filters, filter_of
+from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import DryRun, Job
+from tq.client.operations import legacy_jobs
+from tq.client.operations.base import Asking
+from tq.client.validation import Moment, absolute_ms, duration_ms, text, whole
+from tq.errors import InvalidRequest, NotFound, Unsupported, WaitTimeout
+from tq.model.enums import JOB_VERBS
+from tq.protocol import messages as m
+
+POLL_MS_MIN: Final = 50
+POLL_MS_MAX: Final = 1_000
+Progress = Callable[[Job], None]
+ListOf = list
+
+
+class JobVerbs(Asking):
+    def retry_where(
+        self,
+        *,
+        limit: int | None = None,
+        delay: float = 0,
+        as_of: Moment | None = None,
+        progress: Progress | None = None,
+        timeout: float | None = None,
+        **filter: Unpack[Filters],
+    ) -> Verb[Job]:
+        """Retry all dead, cancelled, expired or skipped tasks that match a filter, and wait until that is done.
+
+        The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
+
+        Args:
+            limit: The maximum number of tasks to change. By default, there is no limit.
+            delay: Seconds to wait before the retried tasks can start. Defaults to 0.
+            as_of: Exclude tasks that finished after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            progress: A callback that periodically receives the operation's status as a ``Job``.
+            timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The final status, with the number of changed tasks in ``done``.
+
+        Raises:
+            WaitTimeout: The operation did not finish in time. It continues, and ``detail["job"]`` has its ID.
+            InvalidRequest: Filters were passed, but all of them are None.
+
+        Example:
+            ```python
+            job = client.retry_where(queue="mail", state="dead", error="ConnectionError")
+            print(job.done)
+            ```
+        """
+        return self._run_job("retry", limit, duration_ms("delay", delay), as_of, progress, timeout, filter)
+
+    def purge_where(
+        self,
+        *,
+        limit: int | None = None,
+        as_of: Moment | None = None,
+        progress: Progress | None = None,
+        timeout: float | None = None,
+        **filter: Unpack[Filters],
+    ) -> Verb[Job]:
+        """Permanently delete all finished tasks that match a filter, and wait until that is done.
+
+        The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
+
+        Args:
+            limit: The maximum number of tasks to change. By default, there is no limit.
+            as_of: Exclude tasks that finished after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            progress: A callback that periodically receives the operation's status as a ``Job``.
+            timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The final status, with the number of changed tasks in ``done``.
+
+        Raises:
+            WaitTimeout: The operation did not finish in time. It continues, and ``detail["job"]`` has its ID.
+            InvalidRequest: Filters were passed, but all of them are None.
+        """
+        return self._run_job("purge", limit, 0, as_of, progress, timeout, filter)
+
+    def cancel_where(
+        self,
+        *,
+        limit: int | None = None,
+        grace: float | None = None,
+        as_of: Moment | None = None,
+        progress: Progress | None = None,
+        timeout: float | None = None,
+        **filter: Unpack[Filters],
+    ) -> Verb[Job]:
+        """Cancel all unfinished tasks that match a filter, newest first, and wait until all have been processed.
+
+        The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
+
+        Args:
+            limit: The maximum number of tasks to change. By default, there is no limit.
+            grace: Seconds that running handlers have to stop before their fencing tokens are revoked. Defaults to 10.
+            as_of: Exclude tasks submitted after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            progress: A callback that periodically receives the operation's status as a ``Job``.
+            timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The final status, with the number of changed tasks in ``done``.
+
+        Raises:
+            WaitTimeout: The operation did not finish in time. It continues, and ``detail["job"]`` has its ID.
+            InvalidRequest: Filters were passed, but all of them are None.
+        """
+        grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
+        return self._run_job("cancel", limit, grace_ms, as_of, progress, timeout, filter)
+
+    def dry_run(
+        self,
+        verb: Literal["retry", "purge", "cancel"],
+        *,
+        limit: int | None = None,
+        timeout: float | None = None,
+        **filter: Unpack[Filters],
+    ) -> Verb[DryRun]:
+        """Preview ``retry_where``, ``purge_where`` or ``cancel_where`` without changing anything.
+
+        The broker stops counting after less than a second. ``DryRun.at_least`` is then true.
+
+        Args:
+            verb: The operation to preview: ``"retry"``, ``"purge"`` or ``"cancel"``.
+            limit: The maximum number of tasks. By default, there is no limit.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            The number of tasks that would change, a sample of them, and the ``as_of`` time for the real operation.
+        """
+        if text("verb", verb) not in JOB_VERBS:
+            raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_VERBS)}")
+        asked, most = filter_of(self.clock, filter), _most(limit)
+        for undos in [True, False] if verb == "cancel" else [False]:  # a broker of 0.2.0 knows none
+            make = bind(undos, lambda rid, undos: m.DryRun(rid, verb, asked, most, undos))
+            try:
+                reply = yield from self.ask(make, m.DryRunReply, timeout)
+            except Unsupported:
+                continue
+            tasks = tuple([decode.task_info(row, reply.index) for row in reply.tasks])
+            return DryRun(verb, reply.count, not reply.is_whole, tasks, reply.as_of_ms / 1000, reply.undos)
+        return (yield from legacy_jobs.count(self, verb, asked, most))
+
+    def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Verb[ListOf[Job]]:
+        """Return the running bulk operations, followed by the finished ones, newest first.
+
+        Args:
+            limit: The maximum number of operations. Defaults to 100.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        limit = whole("limit", limit, 1)
+        found: ListOf[Job] = []
+        cursor: bytes | None = None
+        while True:
+
+            def make(rid: int, cursor: bytes | None = cursor) -> m.Message:
+                return m.Jobs(rid, None, cursor, self.seen())
+
+            reply = yield from self.ask(make, m.JobsReply, timeout)
+            found += [decode.job(row) for row in reply.jobs]
+            cursor = reply.cursor
+            if cursor is None or len(found) >= limit:
+                return found[:limit]
+
+    def get_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
+        """Return the progress or outcome of a bulk operation.
+
+        Args:
+            id: The operation's ID, from ``Job.operation``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The operation does not exist.
+        """
+        raw = to_bytes("id", id)
+        reply = yield from self.ask(lambda rid: m.Jobs(rid, raw, None, self.seen()), m.JobsReply, timeout)
+        if not reply.jobs:
+            raise NotFound(f"there is no job {to_text(raw)}")
+        return decode.job(reply.jobs[0])
+
+    def stop_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
+        """Stop a bulk operation. The changes that it has already made are not rolled back.
+
+        Args:
+            id: The operation's ID, from ``Job.operation``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The operation's final status.
+
+        Raises:
+            NotFound: The operation does not exist.
+        """
+        raw = to_bytes("id", id)
+        reply = yield from self.ask(lambda rid: m.StopJob(rid, raw, self.who), m.StopJobReply, timeout)
+        return decode.job(reply.job)
+
+    # ---- inside ------------------------------------------------------------------------------------
+
+    def _run_job(
+        self,
+        verb: str,
+        limit: int | None,
+        delay_ms: int,
+        as_of: Moment | None,
+        progress: Progress | None,
+        timeout: float | None,
+        filter: Filters,
+    ) -> Verb[Job]:
+        """Start a bulk operation, and poll until it finishes or ``timeout`` seconds have passed."""
+        if progress is not None and not callable(progress):
+            raise InvalidRequest.of("progress", progress, "must be a function that takes a Job")
+        asked, most = filter_of(self.clock, filter), _most(limit)
+        if filter and not asked:  # a variable that was not set must not mean every task
+            names = ", ".join(f"{name}=None" for name in filter)
+            raise InvalidRequest(f"{verb}_where({names}) has no filter: to mean every task, leave the names out")
+        as_of_ms = None if as_of is None else absolute_ms("as_of", as_of)
+        operation = self.new_id()
+        end_ms = None if timeout is None else self.deadline_ms(timeout)
+
+        def begin(rid: int) -> m.Message:
+            return m.BeginJob(rid, operation, verb, asked, most, delay_ms, as_of_ms, self.who)
+
+        def show(rid: int) -> m.Message:
+            return m.Jobs(rid, operation, None, self.seen())
+
+        look: Make = show
+
+        try:
+            job = decode.job(expect((yield Ask(begin, _until_ms(self, end_ms))), m.BeginJobReply).job)
+        except Unsupported:
+            if as_of_ms is not None:
+                asked = legacy_jobs.until(asked, verb, as_of_ms)
+            if verb == "cancel":
+                return (yield from legacy_jobs.cancel(self, operation, asked, most, delay_ms, progress, end_ms))
+            look = legacy_jobs.request(operation, verb, asked, most, delay_ms)
+            job = legacy_jobs.job_of((yield Ask(look, _until_ms(self, end_ms))))
+        pause_ms = POLL_MS_MIN
+        while True:
+            if progress is not None:
+                progress(job)
+            if job.finished:
+                return job
+            if end_ms is not None and self.clock.monotonic_ms() + pause_ms >= end_ms:
+                raise WaitTimeout(
+                    f"{job.verb} has changed {job.done} tasks so far; it continues",
+                    detail={"done": job.done, "job": job.operation},
+                )
+            yield Pause(pause_ms)
+            pause_ms = min(pause_ms * 2, POLL_MS_MAX)
+            reply = yield Ask(look, _until_ms(self, end_ms))
+            job = decode.job(reply.jobs[0]) if isinstance(reply, m.JobsReply) else legacy_jobs.job_of(reply)
+
+
+def _until_ms(verbs: JobVerbs, end_ms: int | None) -> int:
+    """Return the deadline for one request of a bulk operation that must finish by ``end_ms``."""
+    deadline_ms = verbs.deadline_ms(None)
+    return deadline_ms if end_ms is None else min(deadline_ms, end_ms)
+
+
+def _most(limit: int | None) -> int | None:
+    return None if limit is None else whole("limit", limit, 1)

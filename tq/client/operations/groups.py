@@ -1,0 +1,252 @@
+"""Client methods and records for submitting, extending and inspecting task groups.
+
+``wait``, ``cancel``, ``retry``, ``purge`` and ``explain`` also accept group IDs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import attrs
+
+from tq import limits
+from tq.client import decode
+from tq.client.effects import Ask, Verb, expect
+from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import Page, Submitted, state_name
+from tq.client.operations.session import Held, id_and_fence
+from tq.client.operations.submits import Submits, check_spec, not_done, raise_refused, submitted
+from tq.client.specs import TaskSpec
+from tq.client.validation import duration_ms, items, text, whole
+from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.protocol import messages as m
+
+PARTS_RESULT = 2
+
+
+@attrs.frozen
+class GroupSpec:
+    """A new group of tasks, or additional members for an existing group, for use with ``Client.submit_groups``.
+
+    A group finishes when it is closed and all of its members have finished.
+
+    Attributes:
+        id: The group's UUID. Other tasks can use it in ``depends_on``.
+        members: The IDs of tasks and groups in the same submission. Their results form the group's result, in this
+            order.
+        name: A human-readable name, which a new group requires. None adds the members to an existing group.
+        steps: The IDs of intermediate tasks, such as all but the last task of a chain. The group waits for them, but
+            their results are not part of its result.
+        open_for: Keep the group open for more members until a later submission closes it. The group is abandoned if it
+            has no unfinished members and gets no new ones for this many seconds. The default, None, closes the group,
+            and then only its own running tasks can add members.
+    """
+
+    id: TaskId
+    members: Iterable[TaskId] = ()
+    name: str | None = None
+    steps: Iterable[TaskId] = ()
+    open_for: float | None = None
+
+    def row(self) -> list[Any]:
+        """Return the group in the wire format."""
+        return [
+            to_bytes("groups.id", self.id),
+            None if self.name is None else text("groups.name", self.name),
+            None if self.open_for is None else duration_ms("groups.open_for", self.open_for),
+            [to_bytes("groups.members", id) for id in items("groups.members", self.members, "a list of ids")],
+            [to_bytes("groups.steps", id) for id in items("groups.steps", self.steps, "a list of ids")],
+        ]
+
+
+@attrs.frozen
+class GroupsSubmitted:
+    """The outcome of ``Client.submit_groups``.
+
+    Attributes:
+        tasks: The outcome for each task, in order.
+        groups: The outcome for each group, in order. An existing group is a ``duplicate``, even if it gained members.
+    """
+
+    tasks: list[Submitted]
+    groups: list[Submitted]
+
+
+@attrs.frozen
+class GroupInfo:
+    """A group's state and member counts, as returned by ``Client.group``.
+
+    Attributes:
+        id: The group ID.
+        name: The group's human-readable name.
+        state: ``running``, ``completed``, ``cancelled`` or ``dead``.
+        reason: Why the group is dead: ``members`` if some members did not complete, or ``abandoned`` if it was left
+            open.
+        total: How many members have been added, excluding intermediate steps.
+        failed: How many members finished unsuccessfully.
+        members: The number of members in each state. ``unneeded`` counts skipped members that are not failures.
+        is_open: Whether members can still be added.
+        group: The ID of the enclosing group, or None.
+        queues: The queues of the group's tasks.
+        created_at: When the group was created, as a Unix timestamp.
+        ended_at: When the group finished, as a Unix timestamp, or None.
+        index: The log index at which the data was read.
+    """
+
+    id: str
+    name: str
+    state: str
+    reason: str | None
+    total: int
+    failed: int
+    members: dict[str, int]
+    is_open: bool
+    group: str | None
+    queues: tuple[str, ...]
+    created_at: float
+    ended_at: float | None
+    index: int = 0
+
+    @classmethod
+    def of(cls, row: dict[str, Any], index: int) -> GroupInfo:
+        members = dict(row["members"])
+        total, failed = members.pop("total"), members.pop("failed")
+        ended_ms, group = row["ended_ms"], row["group"]
+        return cls(
+            to_text(row["id"]), row["type"], state_name(row["state"]) or "", row["reason"], total, failed, members, row["open"],
+            None if group is None else to_text(group), tuple(row["queues"]), row["created_ms"] / 1000,
+            None if ended_ms is None else ended_ms / 1000, index,
+        )  # fmt: skip
+
+
+class GroupVerbs(Submits):
+    def submit_groups(
+        self,
+        specs: Iterable[TaskSpec],
+        groups: Iterable[GroupSpec],
+        *,
+        by: Held | None = None,
+        timeout: float | None = None,
+    ) -> Verb[GroupsSubmitted]:
+        """Atomically submit tasks together with the groups that contain them.
+
+        One call accepts at most 1,000 tasks. To build a larger group, split its members over several calls. Set
+        ``GroupSpec.open_for`` in every call except the last, which closes the group. Each call is safe to repeat.
+
+        Args:
+            specs: The tasks to submit. Each group member needs an explicit ``id``.
+            groups: The groups to create or extend. At least one is required.
+            by: The running task that makes this call, as a ``Grant`` or an ``(id, fence)`` tuple. A running task can
+                add members to the group that it belongs to, even if that group is closed. To do so, you can use the
+                task's ID in place of the group's ID in the ``GroupSpec``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The outcome for each task and each group.
+
+        Raises:
+            BatchRefused: A task or group was rejected, so nothing was submitted. The error's ``items`` has the details.
+            PayloadTooLarge: The tasks are larger than 12 MiB in total.
+            Unsupported: A node in the cluster is too old to support groups.
+
+        Example:
+            ```python
+            group_id, *ids = client.new_ids(4)
+            pages = [TaskSpec("count_words", b"...", id=id) for id in ids]
+            client.submit_groups(pages, [GroupSpec(group_id, ids, name="book")])
+            ```
+        """
+        tasks = items("specs", specs, "a list of TaskSpec")
+        for task in tasks:
+            check_spec("specs", task)
+        wanted = items("groups", groups, "a list of GroupSpec")
+        if not wanted or not all(isinstance(group, GroupSpec) for group in wanted):
+            raise InvalidRequest.of("groups", groups, "must be a list of GroupSpec, not an empty one")
+        if len(tasks) > limits.BATCH_TASKS_MAX:
+            raise InvalidRequest.of(
+                "specs", len(tasks), f"at most {limits.BATCH_TASKS_MAX} tasks can be submitted with groups at once"
+            )
+        rows = [group.row() for group in wanted]
+        adder = None if by is None else list(id_and_fence(by))
+        chain = self._chain
+        if chain is not None:
+            tasks = [chain.before(task) for task in tasks]
+        ids, raws, refused = self._encode_all(tasks)
+        size = sum(map(len, raws))
+        if size > limits.BATCH_BYTES_MAX:
+            raise PayloadTooLarge.of("specs", size, limits.BATCH_BYTES_MAX)
+        if refused:
+            done = GroupsSubmitted(
+                [refused.get(place) or not_done(id) for place, id in enumerate(ids)], [not_done(row[0]) for row in rows]
+            )
+        else:
+            reply = expect(
+                (yield Ask(lambda rid: m.SubmitTask(rid, raws, True, rows, adder), self.deadline_ms(timeout))),
+                m.SubmitReply,
+            )
+            groups_done = [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], rows, strict=True)]
+            done = GroupsSubmitted(submitted(reply, ids), groups_done)
+        if chain is not None:
+            for task, item in zip(tasks, done.tasks, strict=True):
+                chain.after(task, item)
+        raise_refused([*done.tasks, *done.groups])
+        return done
+
+    def group(self, id: TaskId, *, min_index: int = 0, timeout: float | None = None) -> Verb[GroupInfo]:
+        """Return a group's current state and the number of its members in each state.
+
+        Args:
+            id: The group ID.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The group does not exist. ``detail["purged"]`` is true if it was recently purged.
+            InvalidRequest: The ID belongs to a task.
+        """
+        raw = to_bytes("id", id)
+        reply = yield from self.ask(lambda rid: m.GetTask(rid, raw, 0, self.seen(min_index)), m.GetReply, timeout)
+        if "members" not in reply.task:
+            raise InvalidRequest.of("id", to_text(raw), "is a task, not a group")
+        return GroupInfo.of(reply.task, reply.index)
+
+    def group_members(
+        self,
+        id: TaskId,
+        *,
+        parts: int = PARTS_RESULT,
+        limit: int = 100,
+        cursor: bytes | None = None,
+        min_index: int = 0,
+        timeout: float | None = None,
+    ) -> Verb[Page]:
+        """Return one page of a group's members, in submission order.
+
+        Each member is a ``TaskInfo``. Its ``step`` attribute is true if the member's result is not part of the group's
+        result, as for all but the last task of a chain. Its ``members`` attribute is None unless the member is itself
+        a group.
+
+        Args:
+            id: The group ID.
+            parts: A bit mask of the optional data to include: 1 for the payload, 2 for the result and 4 for the
+                history. Defaults to 2, which includes only the result.
+            limit: The maximum page size, from 1 to 1,000. Defaults to 100. A page of large members can be shorter.
+            cursor: The ``cursor`` of the previous page. Omit it for the first page.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The group does not exist or was purged.
+        """
+        raw = to_bytes("id", id)
+        parts = whole("parts", parts, 0, 7)
+        limit = whole("limit", limit, 1, limits.LIST_TASKS_MAX)
+        reply = yield from self.ask(
+            lambda rid: m.GroupMembers(rid, raw, parts, limit, cursor, self.seen(min_index)),
+            m.GroupMembersReply,
+            timeout,
+        )
+        return Page([decode.task_info(row, reply.index) for row in reply.members], reply.cursor, reply.index)

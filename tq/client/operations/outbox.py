@@ -1,0 +1,271 @@
+"""The client's side of the transactional outbox: submissions that are stored now and sent later.
+
+While an ``Outbox`` is active, the submit methods of every client pass their encoded requests to it and report
+"created" without contacting a broker. The relay later delivers the requests with ``send``. Requests that no broker
+would accept are rejected immediately, while the caller can still roll back.
+
+- The client generates the task IDs, so sending a request again is idempotent for as long as the brokers keep the task
+  (``memory_window_ms``).
+- Relative times count from the submission, so ``send`` subtracts the time spent in the outbox. Brokers compare the
+  content of a repeated task, so ``waited_ms`` must be the same on every attempt.
+- A ``keeping_in`` block belongs to its context. Other threads do not see it, and coroutines that outlive it submit
+  directly again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, runtime_checkable
+
+import attrs
+
+from tq.client.effects import Ask, Await, Begin, Verb, expect
+from tq.client.ids import to_text
+from tq.client.models import Submitted
+from tq.client.operations.submits import Submits, submitted
+from tq.errors import InvalidRequest, InvalidState
+from tq.limits import ID_BYTES
+from tq.model.cbor import dumps, loads_shaped
+from tq.model.task_spec import encode, parse
+from tq.protocol import messages as m
+from tq.protocol.addresses import show
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_ID: Final = slice(2, 2 + ID_BYTES)
+"""The position of the ID in an encoded task, after the CBOR heads of the array and of the ID."""
+SUBMITS: Final = frozenset({"submit", "submit_spec", "submit_many", "submit_groups"})
+"""The client methods that write to an active outbox."""
+
+
+@attrs.frozen
+class Kept:
+    """A stored submit request. For an atomic batch, ``id``, ``type`` and ``queue`` describe its first task.
+
+    Attributes:
+        data: the argument for ``send``.
+        destination: the broker addresses of the submitting client. Empty if it has none configured.
+    """
+
+    id: str
+    type: str
+    queue: str
+    data: bytes
+    destination: tuple[str, ...] = ()
+
+
+class Outbox(Protocol):
+    def write(self, kept: list[Kept]) -> Awaitable[None] | None:
+        """Add the requests to the current transaction. If an awaitable is returned, the caller must await it."""
+        ...
+
+
+@runtime_checkable
+class CommitHooks(Protocol):
+    """An outbox whose framework reports the commit."""
+
+    def on_commit(self, action: Callable[[], object]) -> None: ...
+
+
+@attrs.define
+class _Block:
+    outbox: Outbox | None
+    is_open: bool = True
+
+
+@attrs.frozen
+class _Buffer:
+    """An outbox that collects requests in memory."""
+
+    kept: list[Kept] = attrs.field(factory=list)
+
+    def write(self, kept: list[Kept]) -> None:
+        self.kept.extend(kept)
+
+
+_BLOCK: Final[ContextVar[_Block | None]] = ContextVar("tq_outbox", default=None)
+_LATER: Final[ContextVar[list[Awaitable[None]] | None]] = ContextVar("tq_outbox_later", default=None)
+ALWAYS: Final[list[Callable[[], Outbox | None]]] = []
+"""Framework hooks that return the outbox of the caller's transaction. They apply outside ``keeping_in`` blocks."""
+
+
+@contextmanager
+def keeping_in(outbox: Outbox | None) -> Iterator[None]:
+    """Write the block's submissions to ``outbox``. With None, send them to the brokers even inside a transaction."""
+    block = _Block(outbox)
+    before = _BLOCK.get()
+    _BLOCK.set(block)
+    try:
+        yield
+    finally:
+        _BLOCK.set(before)
+        block.outbox, block.is_open = None, False
+
+
+def outbox_here() -> Outbox | None:
+    """Return the outbox that receives this context's submissions, or None if they go to the brokers."""
+    block = _BLOCK.get()
+    if block is not None and block.is_open:
+        return block.outbox
+    return next(filter(None, (ask() for ask in ALWAYS)), None)
+
+
+def can_await() -> bool:
+    """Return whether the submission in progress awaits the result of ``Outbox.write``."""
+    return _LATER.get() is not None
+
+
+def keeping(steps: Verb[T], outbox: Outbox, verbs: object) -> Verb[T]:
+    """Run one of the ``SUBMITS`` methods of ``verbs`` against ``outbox`` instead of a broker.
+
+    Raises:
+        InvalidRequest, PayloadTooLarge: no broker would accept the request.
+    """
+    yield from ()  # Callers drive this function as a generator.
+    requests: list[m.SubmitTask] = []
+    result = _answered(steps, requests)
+    destination = tuple(map(show, verbs.destination)) if isinstance(verbs, Submits) else ()
+    _write(outbox, [one for request in requests for one in _kept(request, destination)])
+    return result
+
+
+async def awaiting(call: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Await ``call`` and then the outbox writes that it started."""
+    later: list[Awaitable[None]] = []
+    before = _LATER.set(later)
+    try:
+        result = await call(*args, **kwargs)
+    finally:
+        _LATER.reset(before)
+    for one in later:
+        await one
+    return result
+
+
+@contextmanager
+def all_or_nothing() -> Iterator[None]:
+    """Write the block's submissions to the active outbox only if the block succeeds.
+
+    A large workflow takes several requests. If a later one is invalid and the caller commits anyway, the earlier ones
+    must not remain in the transaction. A coroutine must use this block inside ``awaiting``.
+    """
+    outbox = outbox_here()
+    if outbox is None:
+        yield
+        return
+    buffer = _Buffer()
+    with keeping_in(buffer):
+        yield
+    _write(outbox, buffer.kept)
+
+
+def _write(outbox: Outbox, kept: list[Kept]) -> None:
+    pending = outbox.write(kept) if kept else None
+    if pending is None:
+        return
+    later = _LATER.get()
+    if later is None:
+        if isinstance(pending, Coroutine):
+            pending.close()  # This avoids the "never awaited" warning.
+        raise InvalidState(
+            "cannot submit with a blocking call because the outbox's connection is asynchronous. "
+            "Use `await task.asubmit(...)`."
+        )
+    later.append(pending)
+
+
+def _answered(steps: Verb[T], requests: list[m.SubmitTask]) -> T:
+    """Run a submit method as if every task were new, and append its requests to ``requests``."""
+    try:
+        step = next(steps)
+        while True:
+            if isinstance(step, Ask | Begin):
+                request = step.make(0)
+                assert isinstance(request, m.SubmitTask), "submit methods send no other request"
+                requests.append(request)
+                reply: Any = m.SubmitReply(0, 0, [0] * len(request.specs), [0] * len(request.groups or []))
+            else:
+                assert isinstance(step, Await)
+                reply = step.call  # For Begin, the reply above served as the call.
+            step = steps.send(reply)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+
+
+def _kept(request: m.SubmitTask, destination: tuple[str, ...]) -> Iterator[Kept]:
+    if request.by is not None:
+        raise InvalidRequest(
+            "cannot add a task to the running task's group through the outbox, because the group may finish before "
+            "the row is delivered. Submit it after the commit, outside the outbox."
+        )
+    specs = [parse(raw) for raw in request.specs]
+    if request.atomic and len(specs) + len(request.groups or []) > 1:
+        first = specs[0] if specs else None
+        id = first.id if first else (request.groups or [])[0][0]
+        data = dumps([request.specs, request.groups or []])
+        yield Kept(to_text(id), first.type if first else "group", first.queue if first else "", data, destination)
+        return
+    for spec, raw in zip(specs, request.specs, strict=True):
+        yield Kept(to_text(spec.id), spec.type, spec.queue, raw, destination)
+
+
+# ---- delivery -----------------------------------------------------------------------------------------
+
+
+def is_whole(data: bytes) -> bool:
+    """Return whether ``data`` is an atomic batch. A batch starts with an array, and a single task with its ID."""
+    return data[1] & 0xE0 == 0x80
+
+
+def unpack(data: bytes) -> tuple[list[bytes], list[Any]]:
+    """Return the encoded tasks and the groups of a stored request."""
+    specs, groups = loads_shaped(data) if is_whole(data) else ([data], [])
+    return specs, groups
+
+
+def send(verbs: Submits, rows: Sequence[tuple[bytes, int]], timeout: float) -> Verb[list[Submitted]]:
+    """Submit stored requests: either as many single tasks as fit into one request, or one atomic batch.
+
+    Each row is ``Kept.data`` and the milliseconds it has waited. The result lists the tasks and then the groups.
+    """
+    groups: list[Any] = []
+    whole = is_whole(rows[0][0])
+    if whole:
+        ((data, waited_ms),) = rows
+        specs, groups = unpack(data)
+        raws = [_aged(raw, waited_ms) for raw in specs]
+    else:
+        raws = [_aged(raw, waited_ms) for raw, waited_ms in rows]
+    reply = expect(
+        (yield Ask(lambda rid: m.SubmitTask(rid, raws, whole, groups or None), verbs.deadline_ms(timeout))),
+        m.SubmitReply,
+    )
+    done = submitted(reply, [raw[_ID] for raw in raws])
+    return done + [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], groups, strict=True)]
+
+
+def memory_window_ms(verbs: Submits, timeout: float) -> Verb[int]:
+    """Ask a broker for the minimum time for which it deduplicates task IDs."""
+    yield from verbs.ask(m.WhoAmI, m.WhoAmIReply, timeout)
+    hello = verbs.core.hello
+    assert hello is not None, "a broker has answered"
+    return hello.memory_window_ms
+
+
+def _aged(raw: bytes, waited_ms: int) -> bytes:
+    if not waited_ms:
+        return raw
+    spec = parse(raw)
+    less: dict[str, Any] = {}
+    if spec.deadline_ms is not None:
+        less["deadline_ms"] = max(1, spec.deadline_ms - waited_ms)
+    if not spec.depends_on:  # With dependencies, these times count from when the dependencies finish.
+        if spec.delay_ms:
+            less["delay_ms"] = max(0, spec.delay_ms - waited_ms)
+        if spec.expires_in_ms is not None:
+            less["expires_in_ms"] = max(1, spec.expires_in_ms - waited_ms)
+    return encode(spec._replace(**less)) if less else raw

@@ -1,0 +1,35 @@
+"""Validates a stored submission before it is sent. See ``tq.client.operations.outbox`` for the format."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from tq.client.operations.outbox import is_whole
+from tq.errors import TqError, Unsupported
+from tq.model.cbor import dumps, loads_shaped
+from tq.model.task_spec import parse
+from tq.protocol import messages as m
+from tq.protocol.codec import decode
+
+
+def check_data(data: bytes) -> None:
+    """Raise ValueError if ``data`` is not a submission.
+
+    A broker closes the connection after a malformed request, which the sender could not tell from an outage.
+    """
+    if len(data) < 2:
+        raise ValueError("the data is truncated")
+    try:
+        for spec in _specs_of_batch(data) if is_whole(data) else [data]:
+            with suppress(Unsupported):  # The broker may be newer than this code and support the option.
+                parse(spec)
+    except TqError as error:
+        raise ValueError(error.message) from error
+
+
+def _specs_of_batch(data: bytes) -> list[bytes]:
+    match loads_shaped(data):
+        case [list(specs), list(groups)] if specs or groups:
+            decode(m.SubmitTask.TYPE, dumps([1, specs, True, groups or None]))
+            return specs
+    raise ValueError("the data is not a batch of tasks")

@@ -1,0 +1,77 @@
+"""Client methods that complete or fail promises."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.client.effects import Verb
+from tq.client.ids import TaskId, to_bytes
+from tq.client.operations.base import Asking
+from tq.client.operations.session import result_of, told_of
+from tq.client.specs import encode
+from tq.client.task_records import CONTENT_TYPE_DEFAULT, TaskSpec
+from tq.errors import InvalidRequest
+from tq.model.enums import FAIL, SettleOutcome
+from tq.protocol import messages as m
+from tq.protocol.outcomes import error_of
+
+
+class PromiseVerbs(Asking):
+    def complete(
+        self,
+        promise: TaskId | TaskSpec,
+        result: bytes = b"",
+        *,
+        content_type: str = CONTENT_TYPE_DEFAULT,
+        timeout: float | None = None,
+    ) -> Verb[bool]:
+        """Complete a promise with a result, which resumes the tasks that are waiting for it.
+
+        A promise is a task submitted with ``promise=True``, such as an approval or callback. No worker runs it.
+
+        Args:
+            promise: The promise's ID. If the promise may not exist yet, pass its ``TaskSpec`` with ``id`` set. The
+                broker then keeps the result for 30 days.
+            result: The result, at most 10 MiB.
+            content_type: The media type of the result. Defaults to ``application/octet-stream``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            True if this call completed the promise, or False if it already had the same result.
+
+        Raises:
+            Conflict: The promise already has a different result or error.
+            InvalidState: The promise was cancelled or has expired, or the task is not a promise.
+            NotFound: The promise does not exist.
+        """
+        return self._settle(promise, list(result_of(result, content_type)), timeout)
+
+    def fail(
+        self, promise: TaskId | TaskSpec, error: str | BaseException, *, timeout: float | None = None
+    ) -> Verb[bool]:
+        """Fail a promise, so that the tasks and callers waiting for it receive an error.
+
+        Args:
+            promise: The promise's ID, or its ``TaskSpec`` with ``id`` set if the promise may not exist yet.
+            error: An error message or an exception.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            True if this call failed the promise, or False if it already had the same error.
+
+        Raises:
+            Conflict: The promise already has a result or a different error.
+            InvalidState: The promise was cancelled or has expired, or the task is not a promise.
+            NotFound: The promise does not exist.
+        """
+        return self._settle(promise, [FAIL, error_of(*told_of(error))], timeout)
+
+    def _settle(self, promise: TaskId | TaskSpec, answer: list[Any], timeout: float | None) -> Verb[bool]:
+        if not isinstance(promise, TaskSpec):
+            named = to_bytes("promise", promise)
+        elif promise.id is not None:
+            named = encode(promise, to_bytes("promise.id", promise.id))
+        else:
+            raise InvalidRequest.of("promise.id", None, "must be given: the answer is for who names the same")
+        reply = yield from self.ask(lambda rid: m.Settle(rid, named, answer), m.SettleReply, timeout)
+        return bool(reply.outcome == SettleOutcome.APPLIED)

@@ -1,0 +1,148 @@
+"""Client methods that pause, resume and configure queues."""
+
+from __future__ import annotations
+
+import enum
+from typing import Any, Final
+
+from tq.client import decode
+from tq.client.effects import Verb
+from tq.client.models import QueueSettings
+from tq.client.operations.base import Asking
+from tq.client.specs import Retry, retry_fields
+from tq.client.validation import for_people, on_wire, text
+from tq.model import rates
+from tq.model.admin_options import QUEUE
+from tq.model.task_options import Field
+from tq.protocol import messages as m
+
+
+class Unset(enum.Enum):
+    """The marker for an omitted argument. None cannot serve, because it resets a setting to its default."""
+
+    UNSET = "unset"
+
+
+UNSET: Final = Unset.UNSET
+
+
+class QueueVerbs(Asking):
+    def pause(
+        self, queue: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
+    ) -> Verb[QueueSettings]:
+        """Pause a queue, so that none of its tasks start until you call ``resume``.
+
+        Running tasks continue, and the queue still accepts submissions. Queued tasks can still expire.
+
+        Args:
+            queue: The queue name. The queue does not have to exist yet.
+            reason: A note that ``explain`` and ``queues`` report, together with who paused the queue and when.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The queue's updated settings.
+        """
+        return self._set_queue(
+            queue, {"paused": True, "reason": None if reason is None else for_people("reason", reason)}, by, timeout
+        )
+
+    def resume(self, queue: str, *, by: str | None = None, timeout: float | None = None) -> Verb[QueueSettings]:
+        """Resume a paused queue. Idle workers receive its tasks immediately.
+
+        Args:
+            queue: The queue name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The queue's updated settings.
+        """
+        return self._set_queue(queue, {"paused": False}, by, timeout)
+
+    def set_queue(
+        self,
+        queue: str,
+        *,
+        max_length: int | Unset | None = UNSET,
+        timeout: float | Unset | None = UNSET,
+        expires_in: float | Unset | None = UNSET,
+        result_ttl: float | Unset | None = UNSET,
+        retry: Retry | Unset | None = UNSET,
+        finished_keep: float | Unset | None = UNSET,
+        dead_keep: float | Unset | None = UNSET,
+        rate: str | Unset | None = UNSET,
+        concurrency: int | Unset | None = UNSET,
+        key_rate: str | Unset | None = UNSET,
+        key_concurrency: int | Unset | None = UNSET,
+        wait_max: float | Unset | None = UNSET,
+        by: str | None = None,
+        request_timeout: float | None = None,
+    ) -> Verb[QueueSettings]:
+        """Change a queue's limits, retention periods and task defaults.
+
+        Settings that you omit keep their values. Pass None to reset a setting to its default. The task defaults
+        (``timeout``, ``expires_in``, ``result_ttl`` and ``retry``) apply to tasks that are submitted later and do not
+        set the option themselves.
+
+        Args:
+            queue: The queue name. The queue does not have to exist yet.
+            max_length: The maximum number of queued (waiting, scheduled or pending) tasks. Further submissions raise
+                ``QueueFull``.
+            timeout: The default time limit for each attempt, in seconds. This is not the request timeout.
+            expires_in: The default number of seconds within which a task must start.
+            result_ttl: The default number of seconds to keep a result.
+            retry: The default retry policy.
+            finished_keep: Seconds to retain completed, cancelled and expired tasks that finish from now on.
+            dead_keep: Seconds to retain tasks that become dead from now on.
+            rate: The maximum rate of task starts across all workers, such as ``"100/s"``, ``"5/m"`` or ``"1/10s"``. The
+                allowance for 100 ms (at least one task) can start in a burst. To set the burst size, write
+                ``"100/s burst 20"``.
+            concurrency: The maximum number of running tasks across all workers. Lowering it does not stop running
+                tasks.
+            key_rate: The rate limit for each ``rate_key``, unless a submission has set one for that key.
+            key_concurrency: The concurrency limit for each ``concurrency_key``, unless a submission has set one for
+                that key.
+            wait_max: A threshold in seconds that prevents starvation. While any task has been ready for longer than
+                this, every tenth start goes to the longest-waiting task, regardless of priority.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The queue's updated settings.
+
+        Raises:
+            InvalidRequest: A value is out of range.
+            Unsupported: The broker does not support one of the settings.
+
+        Example:
+            ```python
+            client.set_queue("mail", rate="100/s", concurrency=20, max_length=100_000)
+            ```
+        """
+        given: dict[str, Any] = {
+            "max_length": max_length, "timeout": timeout, "expires_in": expires_in, "result_ttl": result_ttl,
+            "retry": retry, "finished_keep": finished_keep, "dead_keep": dead_keep, "rate": rate,
+            "concurrency": concurrency, "key_rate": key_rate, "key_concurrency": key_concurrency, "wait_max": wait_max,
+        }  # fmt: skip
+        changes = {field.wire: _coded(field, given[field.name]) for field in QUEUE if given[field.name] is not UNSET}
+        return self._set_queue(queue, changes, by, request_timeout)
+
+    def _set_queue(
+        self, queue: str, changes: dict[str, Any], by: str | None, timeout: float | None
+    ) -> Verb[QueueSettings]:
+        operation = self.new_id()
+        text("queue", queue)
+        who = text("by", by or self.who)
+        reply = yield from self.ask(
+            lambda rid: m.SetQueue(rid, operation, queue, changes, who), m.SetQueueReply, timeout
+        )  # fmt: skip
+        return decode.queue_settings(reply.settings)
+
+
+def _coded(field: Field, value: Any) -> Any:
+    if value is None:
+        return None
+    if field.form is not None:
+        return on_wire(field, value)
+    return retry_fields(value) if field.name == "retry" else str(rates.parse(field.name, value))

@@ -1,0 +1,422 @@
+"""Client methods and records for schedules, which submit periodic (cron) tasks.
+
+The client validates schedules itself, so that errors use the caller's argument names and units.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Mapping
+from typing import Any, Final, Literal, Unpack
+
+import attrs
+
+from tq import limits
+from tq.client.effects import Ask, Verb, bind, expect
+from tq.client.ids import to_text
+from tq.client.models import QueuePause, seconds
+from tq.client.operations.base import Asking
+from tq.client.option_conflicts import never_runs, without_effect
+from tq.client.specs import TaskFields, TaskSpec, encode
+from tq.client.validation import Moment, for_people, items, on_wire, text, whole
+from tq.errors import InvalidRequest, NotFound, Unsupported
+from tq.model import cron
+from tq.model.admin_options import SCHEDULE
+from tq.model.task_spec import Spec, parse
+from tq.protocol import messages as m
+
+Misfire = Literal["once", "skip", "all"]
+Overlap = Literal["skip", "queue", "cancel", "allow"]
+PAGE: Final = limits.CRONS_PAGE_MAX
+NO_ID: Final = bytes(limits.ID_BYTES)
+NOT_IN_TASK: Final = ("id", "not_before", "idempotency_key", "depends_on")
+
+
+@attrs.frozen
+class CronSpec:
+    """A schedule for a periodic task, for use with ``Client.set_cron_spec``.
+
+    Attributes:
+        name: The schedule's unique name.
+        expression: A cron expression such as ``"0 3 * * *"``, optionally with a leading seconds field
+            (``"0 0 3 * * *"``). You can also use an interval such as ``"@every 90s"``, or ``"@hourly"``, ``"@daily"``,
+            ``"@weekly"``, ``"@monthly"`` or ``"@yearly"``.
+        task: The task to submit for each run. It must not set ``id``, ``idempotency_key``, ``not_before`` or
+            ``depends_on``.
+        tz: The time zone of the expression, such as ``"Europe/Berlin"``. Defaults to UTC.
+        start: The earliest time for a run, as a timezone-aware datetime or a Unix timestamp.
+        end: The latest time for a run, as a timezone-aware datetime or a Unix timestamp.
+        misfire: How to catch up on runs that were missed while the cluster was down. ``"once"`` (the default) submits
+            the latest one, ``"skip"`` submits none, and ``"all"`` submits up to 100. Combine ``"all"`` with
+            ``overlap="allow"``, because the overlap policy applies to these runs too.
+        grace: A run that is more than this many seconds late counts as missed. Defaults to 60.
+        overlap: What to do if the previous run has not finished. ``"skip"`` (the default) omits the new run,
+            ``"queue"`` makes it wait, ``"cancel"`` cancels the previous run, and ``"allow"`` runs both concurrently.
+        jitter: The maximum random delay for each run, in seconds. Defaults to 0.
+    """
+
+    name: str
+    expression: str
+    task: TaskSpec
+    tz: str | datetime.tzinfo = "UTC"
+    start: Moment | None = None
+    end: Moment | None = None
+    misfire: Misfire = "once"
+    grace: float = limits.CRON_GRACE_MS_DEFAULT / 1000
+    overlap: Overlap = "skip"
+    jitter: float = 0.0
+
+
+@attrs.frozen
+class CronInfo:
+    """A schedule's definition and status, as returned by ``Client.get_cron`` and ``Client.crons``.
+
+    Fields that end in ``_at`` are Unix timestamps.
+
+    Attributes:
+        name: The schedule's name.
+        expression: The cron expression or interval.
+        tz: The name of the time zone.
+        type: The type of the task that the schedule submits.
+        queue: The queue that the schedule submits to.
+        by: Who last changed the schedule.
+        by_hand: True if the schedule was set manually, or False if it is defined in an app's code.
+        workers: How many workers define the schedule in their code.
+        created_at: When the schedule was created.
+        changed_at: When the schedule was last changed.
+        paused: Who paused the schedule, when and why. None if it is not paused.
+        next: Up to three upcoming run times, as Unix timestamps.
+        last_at: The time of the last run.
+        last_id: The ID of the last run's task.
+        last_state: The state of the last run's task.
+        last_error: The error code if the last run's task could not be submitted.
+        runs: How many runs were submitted.
+        skipped: How many runs were omitted because the previous run had not finished.
+        missed: How many runs were omitted because they were too late.
+        start_at: The earliest time for a run, or None.
+        end_at: The latest time for a run, or None.
+        misfire: The policy for missed runs. See ``CronSpec``.
+        grace: How many seconds late a run can be before it counts as missed.
+        overlap: The policy for overlapping runs. See ``CronSpec``.
+        jitter: The maximum random delay for each run, in seconds.
+        task: The task that the schedule submits.
+        more: Fields from a newer broker that this client version does not recognize.
+    """
+
+    name: str
+    expression: str
+    tz: str
+    type: str
+    queue: str
+    by: str
+    by_hand: bool
+    workers: int
+    created_at: float
+    changed_at: float
+    paused: QueuePause | None
+    next: tuple[float, ...]
+    last_at: float | None
+    last_id: str | None
+    last_state: str | None
+    last_error: str | None
+    runs: int
+    skipped: int
+    missed: int
+    start_at: float | None
+    end_at: float | None
+    misfire: str
+    grace: float
+    overlap: str
+    jitter: float
+    task: Spec = attrs.field(repr=False)
+    more: dict[str, Any] = attrs.field(factory=dict)
+
+    @property
+    def fault(self) -> str | None:
+        """A description of why the expression does not run as written, or None if there is no problem.
+
+        Older versions of tq accepted such schedules, and they keep running as they did in those versions.
+        """
+        start_ms, end_ms = (None if at is None else round(at * 1000) for at in (self.start_at, self.end_at))
+        return cron.fault_of(self.expression, self.tz, start_ms, end_ms)
+
+
+class CronVerbs(Asking):
+    def crons(
+        self, *, limit: int | None = None, after: str = "", min_index: int = 0, timeout: float | None = None
+    ) -> Verb[list[CronInfo]]:
+        """Return the schedules, sorted by name.
+
+        Args:
+            limit: The maximum number of schedules. By default, there is no limit.
+            after: Return only schedules whose names sort after this one. Use it for paging.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        after, most, found = text("after", after), None if limit is None else whole("limit", limit, 1), list[CronInfo]()
+        end_ms = self.deadline_ms(timeout)
+        place: str | None = after
+        while place is not None and (most is None or len(found) < most):
+            page = PAGE if most is None else min(PAGE, most - len(found))
+            make = bind((page, place), lambda rid, asked: m.Crons(rid, None, self.seen(min_index), *asked))
+            try:
+                reply = expect((yield Ask(make, end_ms)), m.CronsReply)
+            except Unsupported:  # a broker of 0.2.0 knows no pages
+                reply = expect((yield Ask(lambda rid: m.Crons(rid, None, self.seen(min_index)), end_ms)), m.CronsReply)
+                return [one for one in map(cron_info, reply.crons) if one.name > after][:most]
+            found += map(cron_info, reply.crons)
+            place = reply.next
+        return found
+
+    def get_cron(self, name: str, *, min_index: int = 0, timeout: float | None = None) -> Verb[CronInfo]:
+        """Return one schedule, with its last run and upcoming run times.
+
+        Args:
+            name: The schedule's name.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
+        text("name", name)
+        reply = yield from self.ask(lambda rid: m.Crons(rid, name, self.seen(min_index)), m.CronsReply, timeout)
+        if not reply.crons:
+            raise _missing(name)
+        return cron_info(reply.crons[0])
+
+    def set_cron(
+        self,
+        name: str,
+        expression: str,
+        type: str,
+        payload: bytes = b"",
+        *,
+        tz: str | datetime.tzinfo = "UTC",
+        start: Moment | None = None,
+        end: Moment | None = None,
+        misfire: Misfire = "once",
+        grace: float = limits.CRON_GRACE_MS_DEFAULT / 1000,
+        overlap: Overlap = "skip",
+        jitter: float = 0.0,
+        by: str | None = None,
+        request_timeout: float | None = None,
+        **fields: Unpack[TaskFields],
+    ) -> Verb[CronInfo]:
+        """Create a schedule that submits a task periodically, or update the schedule with this name.
+
+        Once you set a schedule manually, a definition with the same name in an app's code no longer changes it.
+
+        Args:
+            name: The schedule's name.
+            expression: A cron expression such as ``"0 3 * * *"``, an interval such as ``"@every 90s"``, or an alias
+                such as ``"@daily"``.
+            type: The type of the task to submit.
+            payload: The task's payload.
+            tz: The time zone of the expression. Defaults to UTC.
+            start: The earliest time for a run, as a timezone-aware datetime or a Unix timestamp.
+            end: The latest time for a run, as a timezone-aware datetime or a Unix timestamp.
+            misfire: How to catch up on missed runs: ``"once"`` (the default), ``"skip"`` or ``"all"``. See
+                ``CronSpec``.
+            grace: A run that is more than this many seconds late counts as missed. Defaults to 60.
+            overlap: What to do if the previous run has not finished: ``"skip"`` (the default), ``"queue"``,
+                ``"cancel"`` or ``"allow"``. See ``CronSpec``.
+            jitter: The maximum random delay for each run, in seconds. Defaults to 0.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+            **fields: The task's options, as for ``submit``, except ``id``, ``idempotency_key``, ``not_before`` and
+                ``depends_on``.
+
+        Returns:
+            The stored schedule.
+
+        Raises:
+            InvalidRequest: The schedule or its task is invalid, or could never run.
+            PayloadTooLarge: The task is larger than 64 KiB.
+
+        Example:
+            ```python
+            client.set_cron("nightly-cleanup", "0 3 * * *", "cleanup", tz="Europe/Berlin")
+            ```
+        """
+        task = TaskSpec(type, payload, **fields)
+        spec = CronSpec(name, expression, task, tz, start, end, misfire, grace, overlap, jitter)
+        return self.set_cron_spec(spec, by=by, timeout=request_timeout)
+
+    def set_cron_spec(self, spec: CronSpec, *, by: str | None = None, timeout: float | None = None) -> Verb[CronInfo]:
+        """Create or update a schedule from a ``CronSpec``. The result and exceptions are the same as for ``set_cron``.
+
+        Args:
+            spec: The schedule.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        if not isinstance(spec, CronSpec):
+            raise InvalidRequest.of("spec", spec, "must be a CronSpec")
+        plan = plan_of(spec)
+        odd = without_sense(spec, plan)
+        if odd is not None:
+            raise odd
+        return (yield from self._changed(spec.name, "set", {"plan": plan}, by, timeout))
+
+    def remove_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[None]:
+        """Delete a schedule. Tasks that it has already submitted are not affected.
+
+        If an app's code defines the schedule, the next worker that starts creates it again.
+
+        Args:
+            name: The schedule's name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
+        yield from self._set_cron(name, "remove", {}, by, timeout)
+
+    def pause_cron(
+        self, name: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
+    ) -> Verb[CronInfo]:
+        """Pause a schedule. Runs that fall due while it is paused are skipped.
+
+        Args:
+            name: The schedule's name.
+            reason: A note that is reported in ``CronInfo.paused``.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The updated schedule.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
+        said = {} if reason is None else {"reason": for_people("reason", reason)}
+        return self._changed(name, "pause", said, by, timeout)
+
+    def resume_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[CronInfo]:
+        """Resume a paused schedule from its next run time, without catching up on skipped runs.
+
+        Args:
+            name: The schedule's name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The updated schedule.
+
+        Raises:
+            NotFound: The schedule does not exist.
+        """
+        return self._changed(name, "resume", {}, by, timeout)
+
+    def run_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[str]:
+        """Submit a schedule's task immediately, even if a previous run has not finished.
+
+        Args:
+            name: The schedule's name.
+            by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The ID of the new task.
+
+        Raises:
+            NotFound: The schedule does not exist.
+            QueueFull: The task's queue has reached its ``max_length``.
+            InvalidState: The task could not be submitted for another reason.
+        """
+        id = self.new_id()
+        yield from self._set_cron(name, "run", {}, by, timeout, id)
+        return to_text(id)
+
+    def _changed(
+        self, name: str, change: str, asked: dict[str, Any], by: str | None, timeout: float | None
+    ) -> Verb[CronInfo]:
+        row = yield from self._set_cron(name, change, asked, by, timeout)
+        if row is None:
+            raise _missing(name)  # it was removed at the same moment
+        return cron_info(row)
+
+    def _set_cron(
+        self, name: str, change: str, asked: dict[str, Any], by: str | None, timeout: float | None, id: bytes = b""
+    ) -> Verb[dict[str, Any] | None]:
+        operation = id or self.new_id()
+        text("name", name)
+        arguments = {**asked, "by": text("by", by or self.who)}
+        reply = yield from self.ask(
+            lambda rid: m.SetCron(rid, operation, name, change, arguments), m.SetCronReply, timeout
+        )
+        return reply.cron
+
+
+def _missing(name: str) -> NotFound:
+    return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}")
+
+
+# ---- to and from the wire ------------------------------------------------------------------------------
+
+
+def cron_specs(crons: Any) -> list[CronSpec]:
+    found = items("crons", crons, "a list of CronSpec")
+    for one in found:
+        if not isinstance(one, CronSpec):
+            raise InvalidRequest.of("crons", one, "must be a CronSpec")
+    return found
+
+
+def plan_of(spec: CronSpec) -> dict[str, Any]:
+    """Convert a schedule, except its name, to the wire format. Raises ``InvalidRequest`` for an invalid field."""
+    task = spec.task
+    if not isinstance(task, TaskSpec):
+        raise InvalidRequest.of("task", task, "must be a TaskSpec")
+    for field in NOT_IN_TASK:
+        if getattr(task, field) is not getattr(_PLAIN, field):
+            raise InvalidRequest.of(field, getattr(task, field), "does not fit a task that runs again and again")
+    raw = encode(task, NO_ID)
+    zone = str(spec.tz) if isinstance(spec.tz, datetime.tzinfo) else text("tz", spec.tz)
+    when = {field.wire: on_wire(field, getattr(spec, field.name)) for field in SCHEDULE}
+    cron.times(text("expression", spec.expression), zone, when["start_ms"], when["end_ms"])
+    return {"expression": spec.expression, "task": raw, "zone": zone, **when}
+
+
+def without_sense(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | None:
+    """Return an error if a well-formed schedule would not behave as written.
+
+    ``set_cron`` raises this error. Schedules in an app's code only cause a warning, because older versions accepted
+    them.
+    """
+    never = never_runs(spec.task)
+    if never is not None:
+        return InvalidRequest.of(never[0], getattr(spec.task, never[0]), never[1])
+    fault = cron.fault_of(spec.expression, plan["zone"], plan["start_ms"], plan["end_ms"])
+    if fault is not None:
+        return InvalidRequest.of("expression", spec.expression, fault)
+    if spec.misfire == "skip" and plan["grace_ms"] == 0:
+        return InvalidRequest.of("grace", spec.grace, 'leaves out each run with misfire="skip": none is so punctual')
+    odd = without_effect(spec.task)
+    return None if odd is None else InvalidRequest(f"{odd[0]} {odd[1]}", detail={"field": odd[0]})
+
+
+_PLAIN: Final = TaskSpec("")
+_TIMES: Final = ("created", "changed", "last", "start", "end")
+_KNOWN: Final = {field.name for field in attrs.fields(CronInfo)}
+
+
+def cron_info(row: Mapping[str, Any]) -> CronInfo:
+    values = dict(row)
+    values.pop("next_ms", None)
+    for name in _TIMES:
+        values[f"{name}_at"] = seconds(values.pop(f"{name}_ms", None))
+    for name in ("grace", "jitter"):
+        values[name] = values.pop(f"{name}_ms") / 1000
+    values["tz"] = values.pop("zone")
+    values["next"] = tuple([at_ms / 1000 for at_ms in values["next"]])
+    values["last_id"] = None if values["last_id"] is None else to_text(values["last_id"])
+    values["task"] = parse(values["task"])
+    pause = values["paused"]
+    values["paused"] = None if pause is None else QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
+    more = {name: values.pop(name) for name in list(values) if name not in _KNOWN}
+    return CronInfo(**values, more=more)

@@ -1,0 +1,604 @@
+"""The methods of a worker session: claiming tasks, sending heartbeats and reporting outcomes.
+
+A session does not send heartbeats automatically. It tracks the tasks that it holds, so that ``heartbeat`` renews all of
+their leases by default. Claims and outcomes also keep the session alive.
+
+Claims are numbered. If a response is lost, the claim is repeated with the same number and returns the tasks that are
+still held from it. A session therefore never holds a task without being informed.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from types import TracebackType
+from typing import Any, Final
+
+from tq import limits
+from tq.client import decode
+from tq.client.effects import Ask, Verb, bind, expect
+from tq.client.ids import to_bytes, to_text
+from tq.client.models import Beat, CancelRequest, Grant, Outcome, error_of, state_name
+from tq.client.operations.base import Asking
+from tq.client.operations.schedules import CronSpec, cron_specs, plan_of
+from tq.client.specs import CONTENT_TYPE_DEFAULT
+from tq.client.validation import (
+    as_bytes,
+    duration_ms,
+    flag,
+    for_people,
+    items,
+    number,
+    pairs,
+    texts,
+    to_ms,
+    whole,
+)
+from tq.errors import InvalidRequest, StaleFence, TqError
+from tq.model.enums import CANCELLED, RELEASE, SNOOZE
+from tq.protocol import messages as m
+from tq.protocol import outcomes
+from tq.protocol.outcomes import CONTENT_TYPE, Item, check_checkpoint, fits_content_type, fitting, size_of
+
+TASKS: Final = "a list of tasks returned by claim, or of (id, fence)"
+
+Held = Grant | tuple[Any, int]
+"""A task to report on: its grant, or (id, fence)."""
+Said = Outcome | StaleFence
+"""What became of one outcome: "applied", "already", or the refusal, not raised."""
+
+
+class Shown:
+    """A context manager that prints an exception from a user's callback with ``sys.excepthook`` and suppresses it."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        if kind is None or not isinstance(error, Exception):
+            return False
+        sys.excepthook(kind, error, trace)
+        return True
+
+
+class SessionVerbs:
+    """The methods that ``Session`` and ``AsyncSession`` expose. After ``SessionLost``, a new session is needed."""
+
+    told: m.RegisterReply  # once it is open
+
+    def __init__(
+        self,
+        asking: Asking,
+        types: Sequence[str],
+        queues: Sequence[str],
+        name: str,
+        on_cancel: Callable[[list[CancelRequest]], None] | None = None,
+    ) -> None:
+        self.id = asking.random.bytes(16)
+        self.name = name
+        self.types = list(types)
+        self.queues = list(queues)
+        self.seq = 0  # of the last claim that was answered
+        self.held: dict[tuple[bytes, int], None] = {}  # (id, fence); changes by single operations, so needs no lock
+        self._asking = asking
+        self._on_cancel = on_cancel
+        self._is_closed = False
+        self._checkpoints = 0  # number of the last one
+
+    # ---- life --------------------------------------------------------------------------------------
+
+    def open(self, info: dict[str, Any], timeout: float | None) -> Verb[None]:
+        try:
+            if self._on_cancel is not None:
+                self._asking.core.on_cancel[self.id] = self._cancelled
+            self.told = yield from self._asking.ask(
+                lambda rid: m.RegisterWorker(rid, self.id, self.name, self.types, self.queues, info),
+                m.RegisterReply,
+                timeout,
+            )
+        except BaseException:
+            self._asking.core.on_cancel.pop(self.id, None)
+            raise
+
+    def _cancelled(self, rows: list[list[Any]]) -> None:
+        """Pass cancellation requests that the broker pushed to the ``on_cancel`` callback."""
+        assert self._on_cancel is not None
+        with Shown():
+            self._on_cancel([CancelRequest.of(row) for row in rows])
+
+    def close(self, *, timeout: float | None = None) -> Verb[None]:
+        """Close the session and return its tasks to their queues immediately, without counting an attempt.
+
+        Calling this again has no effect.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        if self._is_closed:
+            return
+        yield from self._asking.ask(lambda rid: m.DeregisterWorker(rid, self.id), m.DeregisterReply, timeout)
+        self._is_closed = True
+        self._asking.core.on_cancel.pop(self.id, None)
+        self.held.clear()
+
+    def heartbeat(
+        self,
+        tasks: Iterable[Held] | None = None,
+        *,
+        stats: dict[str, Any] | None = None,
+        timeout: float | None = None,
+    ) -> Verb[Beat]:
+        """Keep the session alive and renew its leases. Call this every ``heartbeat_every`` seconds.
+
+        Args:
+            tasks: The tasks whose leases to renew, as ``Grant`` objects or ``(id, fence)`` tuples. Defaults to all
+                tasks that the session holds.
+            stats: Worker statistics, which ``Client.workers`` reports.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The tasks to cancel, the leases that were lost, and whether the worker should shut down.
+
+        Raises:
+            SessionLost: The session has ended. Open a new one.
+        """
+        named = list(self.held) if tasks is None else [id_and_fence(task) for task in items("tasks", tasks, TASKS)]
+        rows = [[key, fence] for key, fence in named]
+        reply = yield from self._asking.ask(
+            lambda rid: m.Heartbeat(rid, self.id, rows, stats or {}), m.HeartbeatReply, timeout
+        )
+        for key, fence in reply.lost:
+            self.held.pop((key, fence), None)
+        return Beat(
+            tuple(CancelRequest.of(row) for row in reply.cancel),
+            tuple((to_text(key), fence) for key, fence in reply.lost),
+            reply.drain,
+        )
+
+    # ---- claims ------------------------------------------------------------------------------------
+
+    def claim(
+        self,
+        max_n: int = 1,
+        wait: float = 0,
+        *,
+        queues: Sequence[str] = (),
+        seq: int | None = None,
+        timeout: float | None = None,
+    ) -> Verb[list[Grant]]:
+        """Lease tasks to run. A session must have only one claim in progress at a time.
+
+        Args:
+            max_n: The maximum number of tasks, from 1 to 1,000. Defaults to 1.
+            wait: Seconds to wait if no task is ready. Defaults to 0, which returns immediately.
+            queues: Claim only from these queues, in this order for equal priorities. Defaults to all of the session's
+                queues.
+            seq: The claim's sequence number. Set it only on a session from ``Client.session``, or in tests. By default,
+                claims are numbered automatically, and a failed claim's number is reused.
+            timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
+
+        Returns:
+            The leased tasks. The list is empty if no task became available.
+
+        Raises:
+            SessionLost: The session has ended. Open a new one.
+        """
+        asking = self._asking
+        left_ms = max(0, to_ms("wait", wait))
+        end_ms = asking.clock.monotonic_ms() + left_ms
+        named = texts("queues", queues)
+        max_n = whole("max_n", max_n, 1, limits.CLAIM_TASKS_MAX)
+        if seq is not None:
+            seq = whole("seq", seq)
+        while True:
+            wait_ms = min(left_ms, limits.CLAIM_WAIT_MS_MAX)
+            number = self.seq + 1 if seq is None else seq
+
+            def make(rid: int, wait_ms: int = wait_ms, number: int = number) -> m.Message:
+                return m.ClaimTask(rid, self.id, number, named, max_n, wait_ms)
+
+            reply = expect((yield Ask(make, asking.deadline_ms(timeout) + wait_ms)), m.ClaimReply)
+            self.seq = max(self.seq, number)
+            grants = [decode.grant(row) for row in reply.grants]
+            left_ms = end_ms - asking.clock.monotonic_ms()
+            if grants or left_ms <= 0 or seq is not None:
+                self.held.update(dict.fromkeys([(grant.spec.id, grant.fence) for grant in grants]))
+                return grants
+
+    # ---- while it runs -----------------------------------------------------------------------------
+
+    def declare_crons(self, crons: Sequence[CronSpec], *, timeout: float | None = None) -> Verb[list[TqError | None]]:
+        """Declare the schedules that this worker's code defines.
+
+        Args:
+            crons: The complete list of the worker's schedules.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per schedule, in order: None if it was accepted, or the error if it was rejected.
+        """
+        said = [[spec.name, plan_of(spec)] for spec in cron_specs(crons)]
+        reply = yield from self._asking.ask(
+            lambda rid: m.DeclareCrons(rid, self.id, said), m.DeclareCronsReply, timeout
+        )
+        return [error_of(item) for item in reply.items]
+
+    def progress(
+        self,
+        task: Held,
+        done: float,
+        total: float | None = None,
+        note: str | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> Verb[None]:
+        """Report a running task's progress, which appears in ``TaskInfo.progress``.
+
+        The leader keeps only the latest report, in memory. It is lost when the attempt ends or the leader changes.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            done: The amount of work done, in any unit.
+            total: The total amount of work, if known.
+            note: A status message, which is truncated to 256 characters.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        item = [
+            *id_and_fence(task),
+            number("done", done, limits.PROGRESS_NUMBER_MAX),
+            None if total is None else number("total", total, limits.PROGRESS_NUMBER_MAX),
+            None if note is None else for_people("note", note)[: limits.PROGRESS_NOTE_CHARS_MAX],
+        ]
+        yield from self._asking.ask(lambda rid: m.Progress(rid, self.id, [item]), m.ProgressReply, timeout)
+
+    def checkpoint(self, task: Held, data: bytes | None, *, timeout: float | None = None) -> Verb[Outcome]:
+        """Durably save data for the task's next attempt, which receives it in ``Grant.checkpoint``.
+
+        Do not save several checkpoints for one task concurrently.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            data: Up to 64 KiB that replace the previous checkpoint, or None to delete it.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if a newer checkpoint is already stored.
+
+        Raises:
+            PayloadTooLarge: ``data`` is larger than 64 KiB.
+            StaleFence: The attempt no longer holds the task.
+        """
+        said = (yield from self.checkpoint_many([(task, data)], timeout=timeout))[0]
+        if isinstance(said, StaleFence):
+            raise said
+        return said
+
+    def checkpoint_many(
+        self, checkpoints: Iterable[tuple[Held, bytes | None]], *, timeout: float | None = None
+    ) -> Verb[list[Said]]:
+        """Save checkpoints for several tasks in one request. See ``checkpoint``.
+
+        Args:
+            checkpoints: ``(task, data)`` pairs, at most 1,000 and 12 MiB in total.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if a newer checkpoint
+            is already stored. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        # Rises over the sessions of a worker, too, as far as its clock does.
+        self._checkpoints = max(self._checkpoints + 1, self._asking.clock.wall_ms())
+        items: list[Item] = []
+        for task, data in pairs("checkpoints", checkpoints, "a list of (task, data)"):
+            raw = None if data is None else as_bytes("data", data)
+            check_checkpoint(raw or b"")
+            items.append([*id_and_fence(task), self._checkpoints, raw])
+        if not items:
+            return []
+        reply = yield from self._asking.ask(lambda rid: m.Checkpoint(rid, self.id, items), m.CheckpointReply, timeout)
+        return [
+            "applied" if answer == 0 else _said(item, answer) for item, answer in zip(items, reply.items, strict=True)
+        ]
+
+    # ---- outcomes ----------------------------------------------------------------------------------
+
+    def complete(
+        self,
+        task: Held,
+        result: bytes = b"",
+        *,
+        content_type: str = CONTENT_TYPE_DEFAULT,
+        timeout: float | None = None,
+    ) -> Verb[Outcome]:
+        """Report that a task succeeded, and store its result.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            result: The result, at most 10 MiB.
+            content_type: The media type of the result. Defaults to ``application/octet-stream``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            InvalidRequest: The result is not bytes, or the content type is invalid.
+            PayloadTooLarge: The result is larger than 10 MiB.
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
+        return self._report_one(completed(task, result, content_type), timeout)
+
+    def fail(
+        self,
+        task: Held,
+        error: str | BaseException,
+        *,
+        permanent: bool = False,
+        retry_after: float | None = None,
+        timeout: float | None = None,
+    ) -> Verb[Outcome]:
+        """Report that an attempt failed. The task is retried if it has attempts left, and otherwise becomes dead.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            error: An error message, or an exception whose type, message and traceback are recorded.
+            permanent: Move the task to the dead-letter queue without further attempts.
+            retry_after: Seconds to wait before the next attempt, instead of the normal backoff.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
+        return self._report_one(failed(task, error, permanent, retry_after), timeout)
+
+    def release(self, task: Held, *, timeout: float | None = None) -> Verb[Outcome]:
+        """Return a task to its queue as pending, without counting the attempt.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
+        return self._report_one(released(task), timeout)
+
+    def snooze(self, task: Held, seconds: float, *, timeout: float | None = None) -> Verb[Outcome]:
+        """Postpone a task without counting the attempt.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            seconds: Seconds to wait before the task can start again.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
+        return self._report_one(snoozed(task, seconds), timeout)
+
+    def cancelled(self, task: Held, *, timeout: float | None = None) -> Verb[Outcome]:
+        """Report that a task's handler stopped in response to a cancellation request.
+
+        If no cancellation was requested, this has the same effect as ``release``.
+
+        Args:
+            task: A ``Grant`` returned by ``claim``, or an ``(id, fence)`` tuple.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            ``"applied"``, or ``"already"`` if the same outcome was reported before.
+
+        Raises:
+            StaleFence: The attempt no longer holds the task, so the outcome was discarded.
+        """
+        return self._report_one(cancelled(task), timeout)
+
+    def complete_many(
+        self,
+        results: Iterable[tuple[Held, bytes]],
+        *,
+        content_type: str = CONTENT_TYPE_DEFAULT,
+        timeout: float | None = None,
+    ) -> Verb[list[Said]]:
+        """Report that several tasks succeeded. See ``complete``.
+
+        Args:
+            results: ``(task, result)`` pairs.
+            content_type: The media type of all the results. Defaults to ``application/octet-stream``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        return self.report_many(
+            [
+                completed(task, result, content_type)
+                for task, result in pairs("results", results, "a list of (task, result)")
+            ],
+            timeout=timeout,
+        )
+
+    def fail_many(
+        self,
+        errors: Iterable[tuple[Held, str | BaseException]],
+        *,
+        permanent: bool = False,
+        retry_after: float | None = None,
+        timeout: float | None = None,
+    ) -> Verb[list[Said]]:
+        """Report that several attempts failed. See ``fail``.
+
+        Args:
+            errors: ``(task, error)`` pairs.
+            permanent: Move the tasks to the dead-letter queue without further attempts.
+            retry_after: Seconds to wait before the next attempts, instead of the normal backoff.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        return self.report_many(
+            [
+                failed(task, error, permanent, retry_after)
+                for task, error in pairs("errors", errors, "a list of (task, error)")
+            ],
+            timeout=timeout,
+        )
+
+    def release_many(self, tasks: Iterable[Held], *, timeout: float | None = None) -> Verb[list[Said]]:
+        """Return several tasks to their queues, without counting the attempts.
+
+        Args:
+            tasks: ``Grant`` objects or ``(id, fence)`` tuples.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        return self.report_many([released(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
+
+    def snooze_many(self, tasks: Iterable[tuple[Held, float]], *, timeout: float | None = None) -> Verb[list[Said]]:
+        """Postpone several tasks without counting the attempts.
+
+        Args:
+            tasks: ``(task, seconds)`` pairs, where ``seconds`` is the delay before the task may run again.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        return self.report_many(
+            [snoozed(task, seconds) for task, seconds in pairs("tasks", tasks, "a list of (task, seconds)")],
+            timeout=timeout,
+        )
+
+    def cancelled_many(self, tasks: Iterable[Held], *, timeout: float | None = None) -> Verb[list[Said]]:
+        """Report that several handlers stopped in response to cancellation requests. See ``cancelled``.
+
+        Args:
+            tasks: ``Grant`` objects or ``(id, fence)`` tuples.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        return self.report_many([cancelled(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
+
+    def report_many(self, items: Sequence[Item], *, timeout: float | None = None) -> Verb[list[Said]]:
+        """Report outcomes of different kinds together, in as many requests as the broker's limits require.
+
+        Args:
+            items: Outcomes built by ``completed``, ``failed``, ``released``, ``snoozed`` or ``cancelled`` from
+                ``tq.client.operations.session``.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One entry per task, in order. The entry is ``"applied"`` on success, or ``"already"`` if the same outcome
+            was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
+            returned instead of raised.
+        """
+        said: list[Said] = []
+        at = 0
+        while at < len(items):
+            part = list(items[at : at + limits.BATCH_TASKS_MAX])
+            part = part[: fitting(map(size_of, part))]
+            at += len(part)
+            reply = yield from self._asking.ask(
+                bind(part, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
+            )
+            for item, answer in zip(part, reply.items, strict=True):
+                said.append("applied" if answer == 0 else _said(item, answer))
+            for item in part:
+                self.held.pop((item[0], item[1]), None)
+        return said
+
+    def _report_one(self, item: Item, timeout: float | None) -> Verb[Outcome]:
+        said = (yield from self.report_many([item], timeout=timeout))[0]
+        if isinstance(said, StaleFence):
+            raise said
+        return said
+
+
+# ---- items -----------------------------------------------------------------------------------------
+
+
+def completed(task: Held, result: Any, content_type: str) -> Item:
+    return [*id_and_fence(task), *result_of(result, content_type)]
+
+
+def result_of(result: Any, content_type: str) -> outcomes.Said:
+    """Build a completion outcome. Raises ``InvalidRequest`` or ``PayloadTooLarge`` if the result cannot be stored."""
+    body = result if result.__class__ is bytes else as_bytes("result", result)
+    if not fits_content_type(content_type):
+        raise InvalidRequest.of("content_type", content_type, CONTENT_TYPE)
+    return outcomes.completed(str(content_type), body)
+
+
+def failed(task: Held, error: str | BaseException, permanent: bool, retry_after: float | None) -> Item:
+    after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
+    return [
+        *id_and_fence(task),
+        *outcomes.failed(*told_of(error), permanent=flag("permanent", permanent), retry_after_ms=after_ms),
+    ]
+
+
+def told_of(error: str | BaseException) -> tuple[str, str, str]:
+    """Return the type, message and traceback of an error."""
+    if not isinstance(error, BaseException):
+        return "", for_people("error", error), ""
+    shown = traceback.TracebackException.from_exception(error)  # also of one whose own __str__ fails
+    return type(error).__name__, str(shown), "".join(shown.format())
+
+
+def released(task: Held) -> Item:
+    return [*id_and_fence(task), RELEASE, None]
+
+
+def snoozed(task: Held, seconds: float) -> Item:
+    return [*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds)]
+
+
+def cancelled(task: Held) -> Item:
+    return [*id_and_fence(task), CANCELLED, None]
+
+
+def id_and_fence(task: Held) -> tuple[bytes, int]:
+    if isinstance(task, Grant):
+        return task.spec.id, task.fence
+    if isinstance(task, tuple) and len(task) == 2:
+        return to_bytes("task", task[0]), whole("fence", task[1])
+    raise InvalidRequest.of("task", task, "must be a task returned by claim, or (id, fence)")
+
+
+def _said(item: Item, answer: Any) -> Said:
+    if answer == 1:
+        return "already"
+    state = state_name(answer[1])
+    now = "unknown here" if state is None else f"{state} now"
+    return StaleFence(
+        f"task {to_text(item[0])} is {now}: fence {item[1]} is no longer current, the outcome was discarded",
+        detail={"id": to_text(item[0]), "fence": item[1], "state": state},
+    )

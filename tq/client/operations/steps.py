@@ -1,0 +1,208 @@
+"""Client methods and records for a durable task's step history: its steps, sleeps and waits for other tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+import attrs
+
+from tq.client.effects import Verb
+from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import Submitted, state_name
+from tq.client.operations.base import Asking
+from tq.client.validation import as_bytes, text
+from tq.errors import InvalidRequest, NotFound
+from tq.model.step_record import Kind, Step, done_before, read
+from tq.protocol import messages as m
+
+ListOf = list
+CURSOR_BYTES_MAX = 4
+
+
+@attrs.frozen
+class StepInfo:
+    """One entry in a durable task's step history.
+
+    Attributes:
+        key: The entry's identifier within the task. Pass it to ``Client.run_again`` to rerun from this step.
+        kind: ``step``, ``sleep``, or ``task`` for tasks that were submitted or awaited.
+        name: The name of the function.
+        started_at: When the entry started, as a Unix timestamp. For a retried step, this is the latest start.
+        ended_at: A Unix timestamp. For a step, it is when the step finished, or None if it is unfinished or its result
+            was never stored. For a sleep, it is the wake-up time. For a ``task`` entry, it is when the wait times out,
+            if it has a timeout.
+        outcome: How a finished step ended: ``completed``, ``failed`` or ``cut_off`` (interrupted by a timeout).
+        result: The serialized return value of the step.
+        result_content_type: The media type of the result.
+        error: The error of a failed step, as ``(type, message, traceback)``.
+        tasks: The IDs of the tasks, groups and promises that were submitted or awaited.
+        undo: The ID of the step's compensation task. That task exists only after this task has finished unsuccessfully.
+    """
+
+    key: str
+    kind: Literal["step", "sleep", "task"]
+    name: str
+    started_at: float
+    ended_at: float | None = None
+    outcome: Literal["completed", "failed", "cut_off"] | None = None
+    result: bytes | None = attrs.field(default=None, repr=False)
+    result_content_type: str | None = None
+    error: tuple[str, ...] | None = None
+    tasks: tuple[str, ...] = ()
+    undo: str | None = None
+
+    def has_timed_out(self, until: float) -> bool:
+        """Return whether this entry is a wait that reached its timeout, with no outcome recorded after that.
+
+        Args:
+            until: The Unix timestamp to compare with: the current time, or the task's finish time if it has finished.
+        """
+        return self.kind == "task" and self.outcome is None and self.ended_at is not None and self.ended_at <= until
+
+
+@attrs.frozen
+class StepPage:
+    """One page of a durable task's step history, as returned by ``Client.steps``.
+
+    Attributes:
+        steps: The entries, in the order in which they started. A step that spans two pages appears on both.
+        cursor: The value to pass as ``cursor`` to get the next page, or None on the last page.
+        index: The log index at which the data was read.
+    """
+
+    steps: list[StepInfo]
+    cursor: bytes | None
+    index: int = 0
+
+
+class StepVerbs(Asking):
+    def steps(
+        self, id: TaskId, *, cursor: bytes | None = None, min_index: int = 0, timeout: float | None = None
+    ) -> Verb[StepPage]:
+        """Return one page (about 1 MiB) of a durable task's step history.
+
+        Args:
+            id: The task ID.
+            cursor: The ``cursor`` of the previous page. Omit it for the first page.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
+        raw = to_bytes("id", id)
+        place = b"" if cursor is None else as_bytes("cursor", cursor)
+        if len(place) > CURSOR_BYTES_MAX:
+            raise InvalidRequest.of("cursor", cursor, "must be that of the part before")
+        reply = yield from self._rows(raw, place, min_index, timeout)
+        steps = [step for time_ms, row in reply.rows or () if (step := info_of(time_ms, row)) is not None]
+        return StepPage(joined(steps), reply.cursor, reply.index)
+
+    def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Verb[Submitted]:
+        """Rerun a finished task as a new task, either from the beginning or from a given step.
+
+        The new task reuses the stored results of the steps before ``step``. It also takes over their compensations:
+        they run if the new task does not complete, and no longer run for the old task.
+
+        Args:
+            id: The ID of the finished task.
+            step: The ``key`` of the first step to run again, from ``steps``. By default, the task starts from the
+                beginning.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The new task's ID and state.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidState: The task has not finished, or its compensations are running or must run first.
+            InvalidRequest: The task has no such step.
+        """
+        raw = to_bytes("id", id)
+        rows = [] if step is None else (yield from self._before(raw, step, timeout))
+        new = self.new_id()
+        reply = yield from self.ask(lambda rid: m.RunAgain(rid, new, raw, rows), m.RunAgainReply, timeout)
+        return Submitted(new, state=state_name(reply.state))
+
+    def _before(self, id: bytes, step: str, timeout: float | None) -> Verb[ListOf[int]]:
+        """Return the numbers of the history rows that the new task inherits."""
+        try:
+            key = bytes.fromhex(text("step", step))
+        except ValueError:
+            key = b""
+        steps: ListOf[Step] = []
+        cursor: bytes | None = b""
+        while key and cursor is not None:
+            reply = yield from self._rows(id, cursor, 0, timeout)
+            steps += [_mark(row) for _time_ms, row in reply.rows or ()]
+            found = done_before(steps, key)
+            if found is not None:
+                return found
+            cursor = reply.cursor
+        raise InvalidRequest.of("step", step, f"must be the key of a step of task {to_text(id)}")
+
+    def _rows(self, id: bytes, cursor: bytes, min_index: int, timeout: float | None) -> Verb[m.StepsReply]:
+        """Fetch one page of raw history rows. Raises ``NotFound`` if the task does not exist."""
+        reply = yield from self.ask(
+            lambda rid: m.GetSteps(rid, id, cursor, self.seen(min_index)), m.StepsReply, timeout
+        )
+        if reply.rows is None:
+            raise NotFound(f"there is no task {to_text(id)}")
+        return reply
+
+
+def _mark(row: bytes) -> Step:
+    """Decode a history row and drop its result, which can be large."""
+    try:
+        return attrs.evolve(read(row), result=None)
+    except ValueError:  # of a later version
+        return Step(Kind.PASSED, b"", "")
+
+
+def joined(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
+    """Merge the entries that share a key, such as a step that starts on one page and finishes on the next."""
+    found: dict[str, StepInfo] = {}
+    for step in steps:
+        before = found.get(step.key)
+        if before is not None:  # a step that has begun, or a wait
+            step = attrs.evolve(
+                step,
+                kind=before.kind,
+                started_at=before.started_at if before.kind == "task" else step.started_at,
+                tasks=step.tasks or before.tasks,
+                undo=step.undo or before.undo,
+            )
+        found[step.key] = step
+    return list(found.values())
+
+
+def info_of(time_ms: int, row: bytes) -> StepInfo | None:
+    """Decode a history row that was logged at ``time_ms``. Returns None for internal rows and unknown formats."""
+    try:
+        step = read(row)
+    except ValueError:
+        return None
+    at, key = time_ms / 1000, step.key.hex()
+    ids = tuple(map(to_text, step.ids))
+    match step.kind:
+        case Kind.PASSED:
+            return None
+        case Kind.SLEEP | Kind.TASKS:
+            ends_ms = step.ends_ms(time_ms)
+            ended_at = None if ends_ms is None else ends_ms / 1000
+            return StepInfo(key, "sleep" if step.kind is Kind.SLEEP else "task", step.name, at, ended_at, tasks=ids)
+        case Kind.BEGUN:
+            return StepInfo(key, "step", step.name, at, undo=ids[0])
+    outcome = _OUTCOMES[step.kind]
+    error = None if step.error is None else tuple(step.error)
+    content_type = step.content_type or None
+    return StepInfo(key, "step", step.name, at - step.ms / 1000, at, outcome, step.result, content_type, error)
+
+
+_OUTCOMES: dict[Kind, Literal["completed", "failed", "cut_off"]] = {
+    Kind.RESULT: "completed",
+    Kind.ERROR: "failed",
+    Kind.CUT: "cut_off",
+}

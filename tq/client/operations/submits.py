@@ -1,0 +1,271 @@
+"""Client methods that submit tasks, individually or in batches that fit the broker's limits."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterable, Sequence
+from typing import Any, Unpack
+
+from tq import limits
+from tq.client.core import Call, ClientCore
+from tq.client.effects import Ask, Await, Begin, Verb, bind, expect
+from tq.client.ids import to_bytes
+from tq.client.middleware import Chain
+from tq.client.models import Submitted
+from tq.client.operations.base import Asking
+from tq.client.specs import TaskFields, TaskSpec, encode
+from tq.client.validation import items
+from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, PayloadTooLarge, ProtocolError, TqError
+from tq.protocol import messages as m
+from tq.protocol.addresses import Address
+from tq.system import Clock, Random
+
+BATCHES_BEGUN_MAX = 4  # of one submit_many, not yet answered
+REFUSALS = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done"})
+
+
+class Submits(Asking):
+    destination: tuple[Address, ...] = ()
+    """The configured broker addresses, which outbox rows record. Empty if the client uses the built-in default."""
+
+    def __init__(
+        self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: Chain | None = None
+    ) -> None:
+        super().__init__(core, clock, random, timeout_ms)
+        self._chain = chain if chain is not None and chain.sees_submits else None
+
+    def submit(
+        self, type: str, payload: bytes = b"", *, request_timeout: float | None = None, **fields: Unpack[TaskFields]
+    ) -> Verb[Submitted]:
+        """Submit one task and return once the cluster has stored it durably.
+
+        This does not wait for the task to run. Pass the returned ``id`` to ``wait`` to get the result.
+
+        Args:
+            type: The task type, which selects the handler that runs the task.
+            payload: The bytes passed to the handler, at most 10 MiB.
+            request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``. The ``timeout`` option is
+                different: it limits each attempt of the task.
+            **fields: Any other ``TaskSpec`` field, such as ``queue``, ``priority``, ``delay``, ``retry``, ``timeout``
+                or ``idempotency_key``.
+
+        Returns:
+            A ``Submitted`` record with the outcome ``created``, or ``duplicate`` with the existing task's ID and state.
+
+        Raises:
+            InvalidRequest: An option has an invalid value.
+            PayloadTooLarge: The payload or the headers exceed their size limit.
+            Conflict: The ID or idempotency key belongs to a task with different content.
+            QueueFull: The queue has reached its ``max_length``.
+            Unsupported: The cluster does not support one of the options.
+            Backpressure: The broker is overloaded and did not accept the task.
+            BrokerUnavailable: The request timed out, and the task may or may not have been stored. Set ``id`` or
+                ``idempotency_key`` to make the call safe to repeat.
+
+        Example:
+            ```python
+            task = client.submit("send_mail", b"ana@example.org", queue="mail", idempotency_key="welcome-42")
+            print(task.id, task.outcome)
+            ```
+        """
+        return self.submit_spec(TaskSpec(type, payload, **fields), timeout=request_timeout)
+
+    def submit_spec(self, spec: TaskSpec, *, timeout: float | None = None) -> Verb[Submitted]:
+        """Submit one task described by a ``TaskSpec``. The result and exceptions are the same as for ``submit``.
+
+        Args:
+            spec: The task to submit.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        check_spec("spec", spec)
+        chain = self._chain
+        if chain is not None:
+            spec = chain.before(spec)
+        key = self.ids.take(1)[0].to_bytes(16, "big") if spec.id is None else to_bytes("id", spec.id)
+        raw = encode(spec, key)
+        if len(raw) > limits.SPEC_BYTES_MAX:
+            raise _too_large(spec)
+        reply = yield Ask(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
+        item = expect(reply, m.SubmitReply).items[0]
+        result = Submitted(key) if item == 0 else Submitted.of(item, key)
+        if chain is not None:
+            chain.after(spec, result)
+        if result.error is not None:
+            raise result.error
+        return result
+
+    def submit_many(
+        self, specs: Iterable[TaskSpec], *, atomic: bool = False, timeout: float | None = None
+    ) -> Verb[list[Submitted]]:
+        """Submit a batch of tasks.
+
+        Unless ``atomic`` is set, a rejected task does not raise an exception, so check the ``error`` of each result.
+
+        Up to 1,000 tasks (12 MiB) are sent in one request, and larger batches are split. If a request of a split batch
+        fails, its tasks get the outcome ``not_done`` (rejected) or ``unknown`` (no response). Submit ``unknown`` tasks
+        again with the IDs in their results.
+
+        Args:
+            specs: The tasks to submit.
+            atomic: Submit either all of the tasks or none. The batch must fit in one request.
+            timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Submitted`` record per task, in order.
+
+        Raises:
+            BatchRefused: A task in an atomic batch was rejected. The error's ``items`` has each task's outcome.
+            InvalidRequest: An atomic batch has more than 1,000 tasks.
+            PayloadTooLarge: An atomic batch is larger than 12 MiB.
+            Backpressure: The batch was sent as one request, and the broker is overloaded.
+            BrokerUnavailable: The batch was sent as one request, and it timed out.
+
+        Example:
+            ```python
+            results = client.submit_many([TaskSpec("echo", b"one"), TaskSpec("echo", b"two")])
+            errors = [result.error for result in results if result.error is not None]
+            ```
+        """
+        tasks = items("specs", specs, "a list of TaskSpec")
+        for task in tasks:
+            check_spec("specs", task)
+        if not tasks:
+            return []
+        if self._chain is not None:
+            tasks = [self._chain.before(task) for task in tasks]
+        ids, raws, refused = self._encode_all(tasks)
+        if atomic:
+            done = yield from self._submit_atomic(ids, raws, refused, timeout)
+        elif not refused and len(raws) <= limits.BATCH_TASKS_MAX and sum(map(len, raws)) <= limits.BATCH_BYTES_MAX:
+            reply = yield Ask(lambda rid: m.SubmitTask(rid, raws), self.deadline_ms(timeout))
+            done = submitted(reply, ids)
+        else:
+            done = yield from self._submit_batches(ids, raws, refused, timeout)
+        if self._chain is not None:
+            for task, item in zip(tasks, done, strict=True):
+                self._chain.after(task, item)
+        if atomic:
+            raise_refused(done)
+        return done
+
+    def _encode_all(self, tasks: list[TaskSpec]) -> tuple[list[bytes], list[bytes], dict[int, Submitted]]:
+        """Return the IDs, the encoded tasks and the rejections by position. Rejected tasks are encoded as ``b""``."""
+        made = self.ids.take(len(tasks))
+        ids: list[bytes] = []
+        raws: list[bytes] = []
+        refused: dict[int, Submitted] = {}
+        for number, task in zip(made, tasks, strict=True):
+            key = number.to_bytes(16, "big")
+            try:
+                if task.id is not None:
+                    key = to_bytes("id", task.id)
+                raw = encode(task, key)
+                if len(raw) > limits.SPEC_BYTES_MAX:
+                    raise _too_large(task)
+            except InvalidRequest as error:
+                raw = b""
+                refused[len(ids)] = Submitted(key, "invalid", None, error)
+            except PayloadTooLarge as error:
+                raw = b""
+                refused[len(ids)] = Submitted(key, "too_large", None, error)
+            ids.append(key)
+            raws.append(raw)
+        return ids, raws, refused
+
+    def _submit_atomic(
+        self, ids: list[bytes], raws: list[bytes], wrong: dict[int, Submitted], timeout: float | None
+    ) -> Verb[list[Submitted]]:
+        if len(ids) > limits.BATCH_TASKS_MAX:
+            raise InvalidRequest.of("specs", len(ids), f"an atomic batch has at most {limits.BATCH_TASKS_MAX} tasks")
+        size = sum(map(len, raws))
+        if size > limits.BATCH_BYTES_MAX:
+            raise PayloadTooLarge(f"an atomic batch has at most {limits.BATCH_BYTES_MAX} bytes, this one has {size}")
+        if wrong:
+            return [wrong.get(position) or not_done(key) for position, key in enumerate(ids)]
+        reply = yield Ask(lambda rid: m.SubmitTask(rid, raws, True), self.deadline_ms(timeout))
+        return submitted(reply, ids)
+
+    def _submit_batches(
+        self, ids: list[bytes], raws: list[bytes], refused: dict[int, Submitted], timeout: float | None
+    ) -> Verb[list[Submitted]]:
+        """Send the tasks in several pipelined requests that each fit the broker's limits."""
+        results: dict[int, Submitted] = dict(refused)
+        begun: deque[tuple[Call, list[int]]] = deque()
+        for positions in _batches(raws):
+            batch = [raws[position] for position in positions]
+            call = yield Begin(bind(batch, m.SubmitTask), self.deadline_ms(timeout))
+            begun.append((call, positions))
+            if len(begun) == BATCHES_BEGUN_MAX:
+                yield from self._answered(*begun.popleft(), ids, results)
+        for call, positions in begun:
+            yield from self._answered(call, positions, ids, results)
+        return [results[position] for position in range(len(ids))]
+
+    def _answered(
+        self, call: Call, positions: list[int], ids: list[bytes], results: dict[int, Submitted]
+    ) -> Verb[None]:
+        named = [ids[position] for position in positions]
+        try:
+            items = submitted((yield Await(call)), named)
+        except TqError as error:
+            # Other batches were taken, so each item tells its own fate: the caller needs the ids.
+            outcome = "unknown" if isinstance(error, BrokerUnavailable) else "not_done"
+            items = [Submitted(key, outcome, None, error) for key in named]
+        results.update(zip(positions, items, strict=True))
+
+
+def submitted(reply: Any, ids: list[bytes]) -> list[Submitted]:
+    items = expect(reply, m.SubmitReply).items
+    if len(items) != len(ids):
+        raise ProtocolError(f"{len(ids)} tasks were submitted, {len(items)} answered")
+    if not any(items):  # all are new and pending: the common case
+        return [Submitted(key) for key in ids]
+    return [Submitted.of(item, key) for item, key in zip(items, ids, strict=True)]
+
+
+def raise_refused(items: list[Submitted]) -> None:
+    if any(item.outcome in REFUSALS for item in items):
+        first = items[to_blame(items)]
+        why = "" if first.error is None else f": {first.error.message}"
+        raise BatchRefused(
+            f"the batch was refused, and none of its tasks was submitted; {first.id} {first.outcome}{why}", items=items
+        )
+
+
+def to_blame(items: Sequence[Submitted]) -> int:
+    """Return the position of the item that caused a batch to be rejected.
+
+    The other items are ``not_done``, except that older brokers also reject the items that depend on the cause.
+    """
+    refused = [place for place, item in enumerate(items) if item.error is not None]
+    own = [place for place in refused if items[place].outcome != "not_done"]
+    first = [place for place in own if not str(items[place].error).endswith("was refused")]
+    return [*first, *own, *refused][0]
+
+
+def check_spec(field: str, spec: object) -> None:
+    if not isinstance(spec, TaskSpec):
+        raise InvalidRequest.of(field, spec, 'must be a TaskSpec, for example TaskSpec("echo", b"hello")')
+
+
+def _too_large(spec: TaskSpec) -> PayloadTooLarge:
+    return PayloadTooLarge.of("payload", len(spec.payload), limits.PAYLOAD_BYTES_MAX)
+
+
+def not_done(id: bytes) -> Submitted:
+    return Submitted(id, "not_done", None, NotDone("another item of the batch was refused"))
+
+
+def _batches(raws: list[bytes]) -> Generator[list[int], None, None]:
+    """Split the positions into batches that fit the count and size limits, skipping empty items."""
+    batch: list[int] = []
+    size = 0
+    for position, raw in enumerate(raws):
+        if len(batch) == limits.BATCH_TASKS_MAX or size + len(raw) > limits.BATCH_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+        if raw:
+            batch.append(position)
+            size += len(raw)
+    if batch:
+        yield batch

@@ -1,0 +1,734 @@
+"""Client methods for inspecting and changing tasks, workers and the cluster.
+
+Each method is a generator (a "verb", see ``client/effects.py``) that builds requests and interprets the responses.
+``client/sync_client.py`` and ``client/async_client.py`` expose it with the same name, arguments and docstring.
+``ListOf`` is an alias for the built-in ``list``, which the ``list`` method shadows inside the class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Unpack
+
+import attrs
+
+from tq import limits
+from tq.client import celery_tasks, decode
+from tq.client.blocking_warning import WAIT, tell
+from tq.client.core import Subscription
+from tq.client.effects import Ask, Listen, Pause, Verb, bind, expect
+from tq.client.filters import Filters, filter_of
+from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import (
+    BackupPart,
+    Changed,
+    Explanation,
+    FailureGroup,
+    History,
+    Page,
+    QueueInfo,
+    TaskInfo,
+    WorkerInfo,
+)
+from tq.client.operations import streams
+from tq.client.operations.api_keys import KeyVerbs
+from tq.client.operations.bulk_jobs import JobVerbs
+from tq.client.operations.groups import GroupVerbs
+from tq.client.operations.key_values import NoteVerbs
+from tq.client.operations.promises import PromiseVerbs
+from tq.client.operations.queues import QueueVerbs
+from tq.client.operations.schedules import CronVerbs
+from tq.client.operations.steps import StepVerbs
+from tq.client.operations.streams import StreamPage
+from tq.client.validation import duration_ms, flag, items, text, texts, whole
+from tq.errors import (
+    BrokerUnavailable,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    ProtocolError,
+    Unsupported,
+    WaitTimeout,
+)
+from tq.model.enums import END_NAMES
+from tq.model.task_spec import JSON
+from tq.protocol import messages as m
+
+PARTS_ALL = 7
+PARTS_END = 6  # result and history
+RESULT = 2
+TRANSFER_POLL_MS = 50
+TRANSFER_MS = 5_000  # some elections
+LIST_SPARE_MS = 5_000  # of the time for a page, left for its last request
+ListOf = list
+
+
+class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs, KeyVerbs, NoteVerbs):
+    stops_loop: Callable[[], bool] = staticmethod(lambda: False)
+    """Whether an event loop stands still while the caller waits."""
+
+    # ---- one task ----------------------------------------------------------------------------------
+
+    def get(
+        self,
+        id: TaskId,
+        *,
+        parts: int = PARTS_ALL,
+        min_index: int = 0,
+        linearizable: bool = False,
+        timeout: float | None = None,
+    ) -> Verb[TaskInfo]:
+        """Return the current state of a task without waiting for it to finish. ``status`` is an alias.
+
+        Args:
+            id: The task ID.
+            parts: A bit mask of the optional data to include: 1 for the payload, 2 for the result and 4 for the
+                history. Defaults to 7, which includes all three.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The task does not exist. ``detail["purged"]`` is true if it was recently purged.
+        """
+        raw = to_bytes("id", id)
+        parts = whole("parts", parts, 0, PARTS_ALL)
+        flag("linearizable", linearizable)
+        reply = yield from self.ask(
+            lambda rid: m.GetTask(rid, raw, parts, self.seen(min_index), linearizable), m.GetReply, timeout
+        )
+        info = decode.task_info(reply.task, reply.index)
+        return (yield from self._with_result_of_celery(info, timeout)) if info.celery and parts & RESULT else info
+
+    def _with_result_of_celery(self, info: TaskInfo, timeout: float | None) -> Verb[TaskInfo]:
+        """Substitute Celery's stored result for the tq result, which is always empty for a Celery task."""
+        assert info.celery is not None
+        try:
+            _index, (note,) = yield from self.notes([celery_tasks.RESULT_KEY + info.celery.id], timeout=timeout)
+        except (InvalidRequest, PermissionDenied, Unsupported):  # of an odd id, a key of some queues, an old broker
+            note = None
+        celery, result = celery_tasks.with_state(info.celery, note)
+        return attrs.evolve(info, celery=celery, result=result, result_content_type=None if result is None else JSON)
+
+    def states(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Verb[ListOf[str | None]]:
+        """Return the states of several tasks or groups, using one request per 1,000 IDs.
+
+        Args:
+            ids: The task or group IDs.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One state per ID, in order. The entry is None if the ID does not exist.
+        """
+        found: ListOf[str | None] = []
+        for part in _parts(_raw_ids(ids)):
+            make = bind(part, lambda rid, part: m.GetStates(rid, part, self.seen()))
+            try:
+                found += (yield from self.ask(make, m.StatesReply, timeout)).states
+            except Unsupported:  # the broker knows only the question for one
+                for id in part:
+                    try:
+                        found.append((yield from self.get(id, parts=0, timeout=timeout)).state)
+                    except NotFound:
+                        found.append(None)
+        return found
+
+    def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> Verb[TaskInfo]:
+        """Wait for a task to reach a final state, and return it.
+
+        A failed task does not raise an exception, so check the returned ``state``. If ``Debounce`` replaced the task,
+        this waits for the replacement.
+
+        Args:
+            id: The task or group ID.
+            timeout: The maximum number of seconds to wait. By default, there is no limit.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+
+        Returns:
+            The finished task with its result and history, but without its payload.
+
+        Raises:
+            WaitTimeout: The task did not finish in time. It is not cancelled.
+            NotFound: The task does not exist, or was purged during the wait.
+
+        Example:
+            ```python
+            info = client.wait(task.id, timeout=60)
+            print(info.result if info.state == "completed" else info.error)
+            ```
+        """
+        raw = to_bytes("id", id)
+        end_ms = None if timeout is None else self.deadline_ms(timeout)
+        looks = timeout != 0 and self.stops_loop()  # first, whether there is anything to wait for
+        while True:
+            left_ms = limits.WAIT_MS_MAX if end_ms is None else max(0, end_ms - self.clock.monotonic_ms())
+            wait_ms = 0 if looks else min(left_ms, limits.WAIT_MS_MAX)
+            deadline_ms = self.clock.monotonic_ms() + wait_ms + self.timeout_ms
+            if end_ms is not None and timeout:
+                deadline_ms = min(deadline_ms, end_ms)
+
+            def make(rid: int, wait_ms: int = wait_ms, raw: bytes = raw) -> m.Message:
+                return m.WaitTask(rid, raw, wait_ms, PARTS_END, self.seen(min_index))
+
+            try:
+                reply = expect((yield Ask(make, deadline_ms)), m.WaitReply)
+            except BrokerUnavailable as error:
+                if end_ms is not None and self.clock.monotonic_ms() >= end_ms and self.core.is_on_its_way:
+                    raise WaitTimeout(f"task {to_text(raw)} has not ended within {timeout:g} s; it goes on") from error
+                raise
+            info = decode.task_info(reply.task, reply.index)
+            if info.replaced_by is not None:  # who waits for a task waits for the one that took its place
+                raw = to_bytes("id", info.replaced_by)
+                continue
+            if reply.ended or info.ended:
+                return info
+            if looks:
+                tell(WAIT)
+                looks = False
+            if end_ms is not None and self.clock.monotonic_ms() >= end_ms:
+                raise WaitTimeout(
+                    f"task {info.id} has not ended within {timeout:g} s: it is {info.state} and goes on",
+                    detail={"state": info.state},
+                )
+
+    def cancel(
+        self, id: TaskId, *, grace: float | None = None, wait: float | None = None, timeout: float | None = None
+    ) -> Verb[str]:
+        """Cancel a task or group.
+
+        A queued task is cancelled immediately. A running task is asked to stop, and can still complete during the grace
+        period. A finished task is not changed.
+
+        Args:
+            id: The task or group ID.
+            grace: Seconds that a running handler has to stop before its fencing token is revoked. Defaults to 10.
+            wait: Seconds to wait for the task to reach a final state. By default, the call does not wait.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The task's final state, or ``"cancelling"`` if it is still running.
+
+        Raises:
+            NotFound: The brokers have no such task, so nothing was cancelled. A task that is still in an outbox will
+                run.
+            WaitTimeout: The task did not finish within ``wait`` seconds.
+        """
+        changes = yield from self.cancel_many([id], grace=grace, timeout=timeout)
+        error = changes[0].error
+        if isinstance(error, NotFound) and not error.detail.get("purged"):
+            raise NotFound(
+                f"{error.message}. Nothing was cancelled: if the task is still in an outbox, it will run unless you "
+                "cancel it again after the relay has delivered it",
+                detail=error.detail,
+            )
+        state = _one(changes)
+        if wait is None or state in END_NAMES:
+            return state
+        return (yield from self.wait(id, wait)).state
+
+    def cancel_many(
+        self, ids: Sequence[TaskId], *, grace: float | None = None, timeout: float | None = None
+    ) -> Verb[ListOf[Changed]]:
+        """Cancel several tasks or groups. See ``cancel``.
+
+        Args:
+            ids: The task or group IDs.
+            grace: Seconds that running handlers have to stop before their fencing tokens are revoked. Defaults to 10.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
+        """
+        grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
+        found: ListOf[Changed] = []
+        for part in _parts(_raw_ids(ids)):
+            reply = yield from self.ask(
+                bind(part, lambda rid, ids: m.CancelTask(rid, ids, grace_ms)), m.CancelReply, timeout
+            )
+            for key, item in zip(part, reply.items, strict=True):
+                changed = Changed.of(key, item)
+                # Still running after a cancel: the handler was told, the cancel is not over.
+                found.append(attrs.evolve(changed, state="cancelling") if changed.state == "running" else changed)
+        return found
+
+    def retry(self, id: TaskId, *, delay: float = 0, alone: bool = False, timeout: float | None = None) -> Verb[str]:
+        """Requeue a dead, cancelled, expired or skipped task, and reset its attempt count.
+
+        Args:
+            id: The task or group ID.
+            delay: Seconds to wait before the task can start. Defaults to 0.
+            alone: Retry only this task. By default, dependent tasks that were skipped because of it are retried too.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The task's new state.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidState: The task cannot be retried, for example because it is unfinished or completed.
+        """
+        return _one((yield from self.retry_many([id], delay=delay, alone=alone, timeout=timeout)))
+
+    def retry_many(
+        self, ids: Sequence[TaskId], *, delay: float = 0, alone: bool = False, timeout: float | None = None
+    ) -> Verb[ListOf[Changed]]:
+        """Requeue several dead, cancelled, expired or skipped tasks. See ``retry``.
+
+        Args:
+            ids: The task or group IDs.
+            delay: Seconds to wait before the tasks can start. Defaults to 0.
+            alone: Retry only these tasks, and not the dependent tasks that were skipped because of them.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
+        """
+        delay_ms = duration_ms("delay", delay)
+        return (
+            yield from self._change(
+                ids,
+                lambda rid, operation, part: m.RetryTasks(rid, operation, part, None, None, delay_ms, alone),
+                timeout,
+            )
+        )
+
+    def purge(self, id: TaskId, *, timeout: float | None = None) -> Verb[str]:
+        """Permanently delete a finished task. Its ID stays reserved for the deduplication window (one day by default).
+
+        Args:
+            id: The task or group ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The final state that the task had.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidState: The task is unfinished (cancel it first), or another task still needs its result.
+        """
+        return _one((yield from self.purge_many([id], timeout=timeout)))
+
+    def purge_many(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Verb[ListOf[Changed]]:
+        """Permanently delete several finished tasks. See ``purge``.
+
+        Args:
+            ids: The task or group IDs.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            One ``Changed`` record per ID, in order, with the last state or an error, which is not raised.
+        """
+        return (yield from self._change(ids, lambda rid, op, part: m.PurgeTasks(rid, op, part), timeout))
+
+    def _change(
+        self, ids: Sequence[TaskId], request: Callable[[int, bytes, ListOf[bytes]], m.Message], timeout: float | None
+    ) -> Verb[ListOf[Changed]]:
+        found: ListOf[Changed] = []
+        for part in _parts(_raw_ids(ids)):
+            operation = self.new_id()
+            reply = yield Ask(bind((operation, part), lambda rid, args: request(rid, *args)), self.deadline_ms(timeout))
+            items = expect_bulk(reply).items
+            if items is None:
+                raise ProtocolError("a change by ids was answered as a job")
+            found.extend(Changed.of(key, item) for key, item in zip(part, items, strict=True))
+        return found
+
+    def streamed(
+        self, id: TaskId, after: StreamPage | None = None, *, timeout: float | None = None
+    ) -> Verb[StreamPage]:
+        """Return the next partial results that a task sends with ``current().stream``.
+
+        The first call subscribes and returns immediately. Later calls wait a few seconds for new parts. Parts are not
+        stored, so you miss those sent before you subscribed, and others can be lost.
+
+        Args:
+            id: The task ID.
+            after: The page returned by the previous call. Omit it on the first call.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A page of parts, which can be empty. Its ``end`` is the task's final state once the task has finished.
+
+        Raises:
+            NotFound: The task does not exist, or was purged while you were subscribed.
+
+        Example:
+            ```python
+            page = client.streamed(task.id)
+            while page.end is None:
+                page = client.streamed(task.id, page)
+                for part in page.parts:
+                    print(part.data)
+            ```
+        """
+        return streams.next_page(self, id, after, timeout)
+
+    def explain(self, id: TaskId, *, timeout: float | None = None) -> Verb[Explanation]:
+        """Explain why a task is in its current state, for example why it has not started.
+
+        Args:
+            id: The task or group ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A human-readable explanation and the facts that support it.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
+        raw = to_bytes("id", id)
+        reply = yield from self.ask(lambda rid: m.ExplainTask(rid, raw, self.seen()), m.ExplainReply, timeout)
+        return decode.explanation(reply.why, reply.facts)
+
+    # ---- many tasks --------------------------------------------------------------------------------
+
+    def list(
+        self,
+        *,
+        limit: int = 100,
+        cursor: bytes | None = None,
+        oldest_first: bool = False,
+        arguments: bool = False,
+        min_index: int = 0,
+        linearizable: bool = False,
+        timeout: float | None = None,
+        **filter: Unpack[Filters],
+    ) -> Verb[Page]:
+        """Return one page of the tasks that match a filter, without their payloads.
+
+        Use ``list_all`` to iterate over all pages. Tasks are ordered by ID, which is submission order for generated
+        IDs. If the filter selects only finished tasks, they are ordered by finish time. A task that matches throughout
+        and keeps its position appears exactly once across the pages. Tasks that change during the listing may or may
+        not appear.
+
+        Args:
+            limit: The maximum page size, from 1 to 1,000. Defaults to 100.
+            cursor: The ``cursor`` of the previous page. Omit it for the first page.
+            oldest_first: List the oldest tasks first. By default, the newest come first.
+            arguments: Fill in ``TaskInfo.arguments`` with the start of each task's arguments, if the broker supports
+                it.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
+            timeout: Seconds to spend on this page. Defaults to the client's ``timeout``. When the time is nearly up,
+                the call returns a short page with a cursor.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Returns:
+            A page of tasks. Its ``cursor`` is None on the last page.
+
+        Example:
+            ```python
+            for info in client.list(queue="mail", state="dead", limit=20).tasks:
+                print(info.id, info.error)
+            ```
+        """
+        asked = filter_of(self.clock, filter)
+        limit = whole("limit", limit, 1, limits.LIST_TASKS_MAX)
+        end_ms = self.deadline_ms(timeout)
+        tasks: list[TaskInfo] = []
+        payload_bytes = limits.LIST_PAYLOAD_BYTES_MAX if flag("arguments", arguments) else 0
+        while True:  # a broker looks at a bounded number of tasks for one reply
+            page = limit - len(tasks), cursor, self.seen(min_index), linearizable, oldest_first, payload_bytes
+            make = bind(page, lambda rid, page: m.ListTasks(rid, asked, *page))
+            try:
+                reply = expect((yield Ask(make, end_ms)), m.ListReply)
+            except Unsupported:
+                if not payload_bytes:
+                    raise
+                payload_bytes = 0
+                continue
+            tasks += [decode.task_info(row, reply.index) for row in reply.tasks]
+            cursor = reply.cursor
+            is_late = self.clock.monotonic_ms() + LIST_SPARE_MS >= end_ms
+            if cursor is None or len(tasks) >= limit or is_late:
+                return Page(tasks, cursor, reply.index)
+
+    # ---- looking -----------------------------------------------------------------------------------
+
+    def listen(self, subscription: Subscription) -> Verb[None]:
+        yield Listen(subscription, self.deadline_ms(None))
+
+    def queues(self, *, min_index: int = 0, timeout: float | None = None) -> Verb[ListOf[QueueInfo]]:
+        """Return the task counts and settings of every queue that has tasks or settings.
+
+        Args:
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        reply = yield from self.ask(lambda rid: m.Queues(rid, self.seen(min_index)), m.QueuesReply, timeout)
+        return [decode.queue_info(row) for row in reply.queues]
+
+    def workers(self, *, timeout: float | None = None) -> Verb[ListOf[WorkerInfo]]:
+        """Return the open worker sessions.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        reply = yield from self.ask(m.Workers, m.WorkersReply, timeout)
+        return [decode.worker_info(row) for row in reply.workers]
+
+    def drain_worker(self, worker: str, *, timeout: float | None = None) -> Verb[ListOf[str]]:
+        """Ask a worker to shut down gracefully: stop claiming tasks, finish the running ones and exit.
+
+        The worker receives the request with its next heartbeat. This call does not wait for it to exit.
+
+        Args:
+            worker: The worker's name or session ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The IDs of the sessions that were asked to drain.
+
+        Raises:
+            NotFound: No such worker is connected.
+        """
+        name = text("worker", worker)
+        reply = yield from self.ask(lambda rid: m.DrainWorker(rid, name), m.DrainWorkerReply, timeout)
+        if not reply.sessions:
+            raise NotFound(f"no worker {name} is connected")
+        return [to_text(session) for session in reply.sessions]
+
+    def stats(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
+        """Return the counters and gauges of the broker node that serves the request.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        return (yield from self.ask(m.Stats, m.StatsReply, timeout)).stats
+
+    def failures(self, *, timeout: float | None = None) -> Verb[ListOf[FailureGroup]]:
+        """Return failures grouped by queue, task type, error class and location, with the most dead tasks first.
+
+        To retry or purge one group, pass its ``queue``, ``type``, ``error`` and ``place`` to ``retry_where`` or
+        ``purge_where``.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        try:
+            reply = yield from self.ask(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
+        except Unsupported:  # brokers before 0.4.0 do not count compensated tasks
+            reply = yield from self.ask(m.Failures, m.FailuresReply, timeout)
+        return [decode.failure_group(row) for row in reply.failures]
+
+    def history(self, *, day: bool = False, queue: str | None = None, timeout: float | None = None) -> Verb[History]:
+        """Return time series of submitted, completed and failed tasks for the last hour or day.
+
+        Args:
+            day: Cover the last day instead of the last hour.
+            queue: Report one queue instead of the whole cluster. Only the busiest queues have their own history.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        reply = yield from self.ask(lambda rid: m.History(rid, day, queue), m.HistoryReply, timeout)
+        return decode.history(reply.history)
+
+    def cluster_status(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
+        """Return the cluster's leader, replication progress and fault tolerance, as seen by the connected node.
+
+        Args:
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A dictionary with the same keys as ``tq cluster-status --output json``. Each node's entry includes its
+                membership status in ``standing`` (such as ``votes``, ``joins``, ``spare`` or ``leaves``), and its
+                progress in ``copy`` while it is catching up.
+        """
+        return (yield from self.ask(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
+
+    def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> Verb[str]:
+        """Transfer leadership to another node, and wait up to 5 seconds for it to take over.
+
+        Args:
+            to: The ID of the new leader. Defaults to the most up-to-date follower.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The ID of the new leader.
+
+        Raises:
+            InvalidRequest: The node does not exist or cannot become the leader now. The message gives the reason.
+            BrokerUnavailable: No other node took over in time.
+        """
+        if to is not None:
+            text("to", to)
+        before = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
+        arguments = {"from": before, "to": to}
+        reply = yield from self.ask(
+            lambda rid: m.ChangeCluster(rid, "transfer", arguments), m.ChangeClusterReply, timeout
+        )
+        end_ms = self.clock.monotonic_ms() + TRANSFER_MS
+        while True:
+            leader = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
+            if leader is not None and (leader != before or leader == to):
+                return str(leader)
+            if self.clock.monotonic_ms() >= end_ms:
+                named = reply.answer["to"] or "the other node"
+                raise BrokerUnavailable(f"{named} did not take over within {TRANSFER_MS} ms; see tq cluster-status")
+            yield Pause(TRANSFER_POLL_MS)
+
+    def replace_node(
+        self, node: str, incarnation: bytes | None, *, timeout: float | None = None
+    ) -> Verb[dict[str, Any]]:
+        """Admit a new data directory for a node that has lost its data. The node must be stopped.
+
+        This is a low-level step of node recovery. See docs/backup.md.
+
+        Args:
+            node: The node ID.
+            incarnation: The identifier of the new data directory. Pass None to only check whether the replacement is
+                possible now.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The ``cluster``, ``index`` and ``members`` for initializing the directory, or ``{}`` if ``incarnation`` is
+                None.
+
+        Raises:
+            InvalidRequest: The node cannot be replaced now. The message gives the reason.
+        """
+        arguments = {"node": text("node", node), "incarnation": incarnation}
+        return (yield from self._change_cluster("replace", arguments, timeout))
+
+    def add_node(self, node: str, *, timeout: float | None = None) -> Verb[None]:
+        """Add a node to the cluster. Its broker must already be running and waiting to join.
+
+        The node joins as a non-voting follower. It becomes a voter once it has caught up, provided that the number of
+        voters stays odd.
+
+        Args:
+            node: The node ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            InvalidRequest: The node cannot be added now. The message gives the reason.
+            Backpressure: The previous membership change is still in progress. Try again later.
+        """
+        yield from self._change_cluster("add", {"node": text("node", node)}, timeout)
+
+    def remove_node(self, node: str, *, timeout: float | None = None) -> Verb[None]:
+        """Start removing a node from the cluster. If the node has a replacement, that one becomes a voter first.
+
+        The removal is complete when ``plan_nodes`` no longer lists the node. Stop the node's broker after that.
+
+        Args:
+            node: The node ID.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            InvalidRequest: The node cannot be removed now. The message gives the reason.
+            Backpressure: The previous membership change is still in progress. Try again later.
+        """
+        yield from self._change_cluster("remove", {"node": text("node", node)}, timeout)
+
+    def plan_nodes(
+        self, *, add: Sequence[str] = (), remove: Sequence[str] = (), timeout: float | None = None
+    ) -> Verb[dict[str, Any]]:
+        """Preview the effect of adding and removing nodes, without changing the cluster.
+
+        Args:
+            add: The IDs of the nodes to add.
+            remove: The IDs of the nodes to remove.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A dictionary with the current ``members`` and ``voters``, and the voters after each step in ``steps``.
+
+        Raises:
+            InvalidRequest: The change is not possible now. The message gives the reason.
+        """
+        arguments = {"add": texts("add", add), "remove": texts("remove", remove)}
+        return (yield from self._change_cluster("plan", arguments, timeout))
+
+    def _change_cluster(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Verb[dict[str, Any]]:
+        reply = yield from self.ask(lambda rid: m.ChangeCluster(rid, change, arguments), m.ChangeClusterReply, timeout)
+        return reply.answer
+
+    def read_backup(
+        self, backup: bytes | None = None, offset: int = 0, *, min_index: int = 0, timeout: float | None = None
+    ) -> Verb[BackupPart]:
+        """Start a backup or read its next chunk. Most users run ``tq backup``, which calls this method.
+
+        Args:
+            backup: The ``backup`` ID from an earlier chunk, or None to start a new backup. All chunks must be read from
+                the same broker node.
+            offset: The byte offset to read from.
+            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
+                recent as ``last_index``, the highest log index that this client has seen.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A chunk of the backup. Its ``size`` is None while the broker is still preparing the backup.
+
+        Raises:
+            NotFound: The node no longer has this backup. Start a new one.
+        """
+        id, offset, index = (
+            (None if backup is None else to_bytes("backup", backup)),
+            whole("offset", offset),
+            self.seen(min_index),
+        )
+        try:
+            reply = yield from self.ask(
+                lambda rid: m.Backup(rid, id, offset, index, id is None), m.BackupReply, timeout
+            )  # fmt: skip
+        except Unsupported:  # a broker of 0.2.0 does not name them
+            reply = yield from self.ask(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)
+        return BackupPart(reply.backup, reply.index, reply.size, reply.digest, reply.data, reply.members or ())
+
+
+class Pages:
+    """The paging state of ``list_all``, which fetches up to ``limit`` matching tasks."""
+
+    def __init__(self, verbs: Verbs, limit: int | None, filter: Filters, *, oldest_first: bool = False) -> None:
+        self._verbs = verbs
+        self._is_oldest_first = oldest_first
+        self._left = _limit(limit, 0)
+        self._filter = filter
+        self._cursor: bytes | None = None
+        self._is_first = True
+
+    @property
+    def goes_on(self) -> bool:
+        return (self._is_first or self._cursor is not None) and (self._left is None or self._left > 0)
+
+    def take(self) -> Verb[list[TaskInfo]]:
+        count = limits.LIST_TASKS_MAX if self._left is None else min(self._left, limits.LIST_TASKS_MAX)
+        page = yield from self._verbs.list(
+            limit=count, cursor=self._cursor, oldest_first=self._is_oldest_first, **self._filter
+        )
+        self._is_first = False
+        self._cursor = page.cursor
+        if self._left is not None:
+            self._left -= len(page.tasks)
+        return page.tasks
+
+
+def expect_bulk(reply: Any) -> Any:
+    """Check that ``reply`` is a response to RETRY or PURGE, which has either ``items`` or ``job``."""
+    if not hasattr(reply, "job"):
+        raise ProtocolError(f"the broker sent an unexpected answer ({type(reply).__name__}) to a retry or purge")
+    return reply
+
+
+def _one(changes: list[Changed]) -> str:
+    """Return the state from a single-item change, or raise its error."""
+    change = changes[0]
+    if change.error is not None:
+        raise change.error
+    return change.state or "unknown"
+
+
+def _limit(limit: int | None, least: int = 1) -> int | None:
+    return None if limit is None else whole("limit", limit, least)
+
+
+def _raw_ids(ids: Sequence[TaskId]) -> list[bytes]:
+    return [to_bytes("id", key) for key in items("ids", ids, "a list of ids")]
+
+
+def _parts(raws: list[bytes]) -> list[list[bytes]]:
+    return [raws[at : at + limits.BATCH_TASKS_MAX] for at in range(0, len(raws), limits.BATCH_TASKS_MAX)]

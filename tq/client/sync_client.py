@@ -1,0 +1,430 @@
+"""The blocking, thread-safe client, with its worker session and event iterator.
+
+``client/operations/tasks.py`` and ``client/operations/session.py`` define and document the methods, ``core`` implements
+the protocol logic, and ``shell`` runs the threads. Requests from different threads share one connection and do not
+block each other.
+"""
+
+from __future__ import annotations
+
+import queue as queues_
+import select
+from collections.abc import Callable, Iterator, Sequence
+from threading import TIMEOUT_MAX
+from types import TracebackType
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack
+
+from tq.client.base import TIMEOUT_DEFAULT, ClientBase, EventsBase, SessionBase, brokers_default, dress
+from tq.client.blocking_warning import CALLER, EVENTS, CallerGone, runs_here, tell
+from tq.client.effects import T, Verb
+from tq.client.filters import EventFilters, Filters
+from tq.client.ids import TaskId
+from tq.client.io.sync_driver import Shell
+from tq.client.middleware import Chain
+from tq.client.models import CancelRequest, TaskEvent, TaskInfo
+from tq.client.operations.outbox import SUBMITS, keeping, outbox_here
+from tq.client.operations.session import SessionVerbs
+from tq.client.operations.tasks import ListOf, Pages, Verbs
+from tq.client.validation import to_ms
+from tq.errors import InvalidState, TqError
+
+__all__ = ["TIMEOUT_DEFAULT", "Client", "Events", "Session", "brokers_default"]
+
+P = ParamSpec("P")
+V = TypeVar("V")
+V_co = TypeVar("V_co", covariant=True)
+
+
+LOOK_S: Final = 1.0  # between two looks whether the coroutine is gone for which a thread waits
+
+
+class Runs(Generic[V_co]):
+    """A base class for objects whose methods run the requests defined by ``V_co``."""
+
+    _verbs: V_co
+    _chain: Chain | None
+    _run: Callable[[Verb[Any]], Any]
+
+
+def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[V], P], T]:
+    """Wrap a request generator in a method that blocks until its result is available."""
+    name = of.__name__
+    may_be_kept = name in SUBMITS
+
+    def call(self: Runs[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        steps = of(self._verbs, *args, **kwargs)
+        if may_be_kept and (outbox := outbox_here()) is not None:
+            steps = keeping(steps, outbox, self._verbs)
+        if self._chain is not None:
+            steps = self._chain.around(name, steps)
+        result: T = self._run(steps)
+        return result
+
+    dress(call, of)
+    return call
+
+
+class Client(ClientBase, Runs[Verbs]):
+    """A blocking, thread-safe client for submitting, inspecting and managing tasks.
+
+    ``Client`` sends and receives payloads as bytes. Use ``App`` to submit Python functions with typed arguments, and
+    ``AsyncClient`` in coroutines. Task IDs are returned as UUID strings. Methods also accept ``uuid.UUID`` and 16
+    bytes.
+
+    The client connects on the first call and reconnects automatically. Threads share its connection without blocking
+    each other. Create a new client after a fork.
+
+    Any request can raise ``InvalidRequest`` for an invalid argument, ``Unauthenticated`` or ``PermissionDenied`` for a
+    rejected API key, ``Backpressure`` if the broker is overloaded, and ``BrokerUnavailable`` if it times out. A request
+    that timed out may still have been applied. It is safe to repeat a submission with the same task IDs.
+
+    Args:
+        brokers: The broker addresses, as ``"host:port,host:port"`` or a list. Defaults to ``TQ_BROKERS``, then
+            ``127.0.0.1:7379``. A ``tqs://`` prefix on any address enables TLS for all brokers, including those that the
+            client discovers.
+        api_key: The API key, or the ``Path`` of a file that contains it. The file is reread for each connection.
+            Defaults to the key in the address (``tqs://:KEY@host:port``), then ``TQ_API_KEY``, then
+            ``TQ_API_KEY_FILE``.
+        tls: True enables TLS, like ``tqs://``. False disables it regardless of environment variables.
+        ca_file: A file of CA certificates for verifying the brokers. Setting it enables TLS. Defaults to
+            ``TQ_CA_FILE``, then the system's trusted certificates.
+        insecure: Allow sending the API key to another machine without TLS.
+        timeout: The default request timeout in seconds. Defaults to 30.
+        reach: Fail calls after this many seconds if no broker is reachable at all. By default, calls keep trying until
+            their timeout.
+        name: The client name reported to the broker. Defaults to ``tq-python/PID``.
+        middleware: ``ClientMiddleware`` instances, outermost first.
+        pins: An initially empty dictionary. Clients that share it and have the same ``brokers`` stay with the cluster
+            that the first of them reached. By default, each client stays with the cluster that it reached first.
+
+    Example:
+        ```python
+        from tq import Client
+
+        with Client("127.0.0.1:7379") as client:
+            task = client.submit("echo", b"hello")
+            info = client.wait(task.id, timeout=60)
+            print(info.state, info.result)
+        ```
+    """
+
+    def _begin(self) -> None:
+        if not hasattr(select, "poll"):
+            raise InvalidState(
+                "Client needs select.poll, which is missing here: eventlet removes it (gevent does not), and "
+                "Windows does not have it"
+            )
+        self._shell = Shell(self._core, self._access, self._clock, self._new_core)
+        self._run = self._shell.run
+        self._verbs.stops_loop = runs_here
+
+    def close(self) -> None:
+        """Close the connection. Calls in progress raise ``BrokerUnavailable``.
+
+        This does not close worker sessions. Close them first, or their tasks stay leased until the leases expire.
+        """
+        self._shell.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    submit = verb(Verbs.submit)
+    submit_spec = verb(Verbs.submit_spec)
+    submit_many = verb(Verbs.submit_many)
+    submit_groups = verb(Verbs.submit_groups)
+
+    get = status = verb(Verbs.get)
+    states = verb(Verbs.states)
+    wait = verb(Verbs.wait)
+    complete = verb(Verbs.complete)
+    fail = verb(Verbs.fail)
+    cancel = verb(Verbs.cancel)
+    cancel_many = verb(Verbs.cancel_many)
+    retry = verb(Verbs.retry)
+    retry_many = verb(Verbs.retry_many)
+    purge = verb(Verbs.purge)
+    purge_many = verb(Verbs.purge_many)
+    explain = verb(Verbs.explain)
+    steps = verb(Verbs.steps)
+    run_again = verb(Verbs.run_again)
+    streamed = verb(Verbs.streamed)
+    group = verb(Verbs.group)
+    group_members = verb(Verbs.group_members)
+
+    list = verb(Verbs.list)
+    retry_where = verb(Verbs.retry_where)
+    purge_where = verb(Verbs.purge_where)
+    cancel_where = verb(Verbs.cancel_where)
+    dry_run = verb(Verbs.dry_run)
+    jobs = verb(Verbs.jobs)
+    get_job = verb(Verbs.get_job)
+    stop_job = verb(Verbs.stop_job)
+
+    pause = verb(Verbs.pause)
+    resume = verb(Verbs.resume)
+    set_queue = verb(Verbs.set_queue)
+
+    crons = verb(Verbs.crons)
+    get_cron = verb(Verbs.get_cron)
+    set_cron = verb(Verbs.set_cron)
+    set_cron_spec = verb(Verbs.set_cron_spec)
+    remove_cron = verb(Verbs.remove_cron)
+    pause_cron = verb(Verbs.pause_cron)
+    resume_cron = verb(Verbs.resume_cron)
+    run_cron = verb(Verbs.run_cron)
+    tell = verb(Verbs.tell)
+    hear = verb(Verbs.hear)
+    notes = verb(Verbs.notes)
+    change_notes = verb(Verbs.change_notes)
+
+    queues = verb(Verbs.queues)
+    workers = verb(Verbs.workers)
+    drain_worker = verb(Verbs.drain_worker)
+    stats = verb(Verbs.stats)
+    failures = verb(Verbs.failures)
+    history = verb(Verbs.history)
+    cluster_status = verb(Verbs.cluster_status)
+    transfer_leadership = verb(Verbs.transfer_leadership)
+    replace_node = verb(Verbs.replace_node)
+    add_node = verb(Verbs.add_node)
+    remove_node = verb(Verbs.remove_node)
+    plan_nodes = verb(Verbs.plan_nodes)
+    read_backup = verb(Verbs.read_backup)
+
+    who_am_i = verb(Verbs.who_am_i)
+    log_in = verb(Verbs.log_in)
+    create_key = verb(Verbs.create_key)
+    list_keys = verb(Verbs.list_keys)
+    revoke_key = verb(Verbs.revoke_key)
+    rotate_key = verb(Verbs.rotate_key)
+    audit = verb(Verbs.audit)
+
+    def list_all(
+        self, *, limit: int | None = None, oldest_first: bool = False, **filter: Unpack[Filters]
+    ) -> Iterator[TaskInfo]:
+        """Iterate over all tasks that match a filter, fetching pages with ``list`` as needed.
+
+        Args:
+            limit: The maximum number of tasks. By default, there is no limit.
+            oldest_first: List the oldest tasks first. By default, the newest come first.
+            **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
+
+        Yields:
+            Each matching task, without its payload.
+        """
+        pages = Pages(self._verbs, limit, filter, oldest_first=oldest_first)
+        while pages.goes_on:
+            yield from self._run(pages.take())
+
+    def events(
+        self,
+        id: TaskId | None = None,
+        *,
+        after: tuple[int, int] | None = None,
+        timeout: float | None = None,
+        **only: Unpack[EventFilters],
+    ) -> Events:
+        """Subscribe to events, such as tasks starting, completing or failing.
+
+        The subscription is active when this method returns. Close it when you are done, or use it in a ``with`` block.
+
+        Args:
+            id: Receive only this task's events. By default, you receive all events.
+            after: The ``position`` of an earlier event to resume after. By default, only new events are delivered.
+            timeout: Stop iterating after this many seconds without an event. By default, the iterator waits forever.
+            **only: The filters ``queue``, ``type`` and ``kind``. See ``EventFilters``.
+
+        Returns:
+            An iterator of ``TaskEvent`` objects.
+
+        Example:
+            ```python
+            with client.events(queue="mail", kind=["failed", "dead"]) as events:
+                for event in events:
+                    print(event.kind, event.id)
+            ```
+        """
+        return Events(self._shell, self._verbs, id, after, timeout, only)
+
+    def register_worker(
+        self,
+        types: Sequence[str],
+        queues: Sequence[str] = ("default",),
+        *,
+        name: str | None = None,
+        info: dict[str, Any] | None = None,
+        on_cancel: Callable[[ListOf[CancelRequest]], None] | None = None,
+        timeout: float | None = None,
+    ) -> Session:
+        """Open a worker session, for building a custom worker. Most applications run ``tq worker`` instead.
+
+        Args:
+            types: The task types that the session can claim.
+            queues: The queues to claim from. Defaults to the ``default`` queue.
+            name: The worker name. Defaults to ``HOST-PID-RANDOM``.
+            info: Metadata about the worker, which ``workers`` reports.
+            on_cancel: A callback that receives a list of ``CancelRequest`` objects as soon as tasks held by this
+                session are cancelled. It runs on the client's background thread and must not block. ``heartbeat``
+                reports the same requests.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The open session. Close it when you are done, or use it in a ``with`` block.
+        """
+        verbs = self._session(types, queues, name, on_cancel)
+        opening = verbs.open(info or {}, timeout)
+        self._run(opening if self._chain is None else self._chain.around("register_worker", opening))
+        return Session(verbs, self._chain, self._shell)
+
+    def session(self, id: TaskId) -> Session:
+        """Attach to an existing worker session, possibly from another process, without contacting the broker.
+
+        The returned object starts without the session's state. Pass the held tasks to each ``heartbeat``, and number
+        each ``claim`` with ``seq``. Its ``name`` is empty, and ``lease`` and ``heartbeat_every`` are not available.
+
+        Args:
+            id: The ``id`` of a session that ``register_worker`` opened.
+        """
+        return Session(self._known_session(id), self._chain, self._shell)
+
+
+class Session(SessionBase, Runs[SessionVerbs]):
+    """A worker session, which claims tasks and reports their outcomes. Open one with ``Client.register_worker``.
+
+    The session does not send heartbeats automatically. Call ``heartbeat`` every ``heartbeat_every`` seconds to renew
+    its leases. Claims and outcomes keep the session alive, but do not renew leases. If a method raises ``SessionLost``,
+    open a new session.
+
+    Example:
+        ```python
+        with client.register_worker(["echo"]) as session:
+            for task in session.claim(max_n=10, wait=5):
+                session.complete(task, task.payload)
+        ```
+    """
+
+    def __init__(self, verbs: SessionVerbs, chain: Chain | None, shell: Shell) -> None:
+        self._verbs = verbs
+        self._chain = chain
+        self._run = shell.run
+
+    claim = verb(SessionVerbs.claim)
+    heartbeat = verb(SessionVerbs.heartbeat)
+    close = verb(SessionVerbs.close)
+    progress = verb(SessionVerbs.progress)
+    declare_crons = verb(SessionVerbs.declare_crons)
+    checkpoint = verb(SessionVerbs.checkpoint)
+    checkpoint_many = verb(SessionVerbs.checkpoint_many)
+
+    complete = verb(SessionVerbs.complete)
+    fail = verb(SessionVerbs.fail)
+    release = verb(SessionVerbs.release)
+    snooze = verb(SessionVerbs.snooze)
+    cancelled = verb(SessionVerbs.cancelled)
+    complete_many = verb(SessionVerbs.complete_many)
+    fail_many = verb(SessionVerbs.fail_many)
+    release_many = verb(SessionVerbs.release_many)
+    snooze_many = verb(SessionVerbs.snooze_many)
+    cancelled_many = verb(SessionVerbs.cancelled_many)
+    report_many = verb(SessionVerbs.report_many)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            self.close()
+        except TqError:
+            if error is None:
+                raise  # else the block's own error is the one to see
+
+
+class Events(EventsBase):
+    """An iterator of ``TaskEvent`` objects, returned by ``Client.events``.
+
+    The subscription resumes automatically after a lost connection. Use it in a ``with`` block, or call ``close``.
+    """
+
+    def __init__(
+        self,
+        shell: Shell,
+        verbs: Verbs,
+        id: TaskId | None,
+        after: tuple[int, int] | None,
+        timeout: float | None,
+        only: EventFilters,
+    ) -> None:
+        self._rows: queues_.SimpleQueue[list[Any] | TqError] = queues_.SimpleQueue()
+        self._shell = shell
+        self._stops_loop = verbs.stops_loop
+        self._timeout = None if timeout is None else min(max(0, to_ms("timeout", timeout) / 1000), TIMEOUT_MAX)
+        super().__init__(id, after, self._rows.put, self._rows.qsize, only)
+        try:
+            shell.run(verbs.listen(self._subscription))
+        except BaseException:
+            self.close()
+            raise
+
+    def __del__(self) -> None:
+        if not self._is_closed:
+            self._shell.drop(self._subscription)
+
+    def __iter__(self) -> Iterator[TaskEvent]:
+        return self
+
+    def __next__(self) -> TaskEvent:
+        """Return the next event. Iteration stops after ``timeout`` seconds without one, or once it is closed.
+
+        Raises:
+            Backpressure: Too many unread events accumulated. Subscribe again with ``after``.
+            BrokerUnavailable: The client was closed.
+        """
+        if self._is_closed:
+            raise StopIteration
+        if self._rows.empty() and self._timeout != 0 and self._stops_loop():
+            tell(EVENTS)
+        try:
+            row = self._take()
+        except queues_.Empty:
+            raise StopIteration from None
+        if isinstance(row, TqError):
+            self.close()
+        return self._event(row)
+
+    def _take(self) -> list[Any] | TqError:
+        """Wait for the next buffered item. Raises ``queue.Empty`` on timeout."""
+        gone, left_s = CALLER.gone, self._timeout
+        if gone is None:
+            return self._rows.get(timeout=left_s)
+        while True:
+            look_s = LOOK_S if left_s is None else min(left_s, LOOK_S)
+            try:
+                return self._rows.get(timeout=look_s)
+            except queues_.Empty:
+                if gone.is_set():
+                    raise CallerGone from None
+                if left_s is not None:
+                    left_s -= look_s
+                    if left_s <= 0:
+                        raise
+
+    def close(self) -> None:
+        """Close the subscription. Calling this again has no effect."""
+        if not self._is_closed:
+            self._shell.unsubscribe(self._subscription)
+            self._is_closed = True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()

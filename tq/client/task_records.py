@@ -1,0 +1,422 @@
+"""The task records that programs submit (``TaskSpec`` and its options) and read back (``TaskInfo``).
+
+``TaskSpec`` stores its fields in a dictionary (``slots=False``), because attrs then builds a frozen record in half the
+time. Building the record is a third of the client's cost per submitted task.
+"""
+
+from __future__ import annotations
+
+import datetime
+import enum
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal, TypedDict
+
+import attrs
+
+from tq import limits
+from tq.client.celery_tasks import CeleryTask
+from tq.client.ids import TaskId
+from tq.client.validation import Moment
+from tq.model.enums import END_NAMES
+from tq.verdicts import RetryAfter
+
+CONTENT_TYPE_DEFAULT = "application/octet-stream"
+
+
+class Priority(enum.IntEnum):
+    """Named task priorities: ``LOW`` (50), ``NORMAL`` (150, the default) and ``HIGH`` (225).
+
+    Any integer from 0 to 255 is a valid priority. Tasks with a higher priority start first.
+    """
+
+    LOW = 50
+    NORMAL = 150
+    HIGH = 225
+
+
+@attrs.frozen
+class Retry:
+    """A retry policy: the maximum number of attempts and the exponential backoff between them.
+
+    After attempt ``n`` fails, the task waits ``min(cap, backoff_base * factor ** (n - 1))`` seconds, plus or minus
+    jitter.
+
+    Attributes:
+        max_attempts: The maximum number of attempts, including the first. Defaults to 5. Use 1 to disable retries.
+            Snoozed, released and crashed attempts do not count.
+        backoff_base: Seconds to wait before the second attempt. Defaults to 5.
+        factor: The multiplier applied to the backoff after each further failure. Defaults to 2.
+        cap: The maximum backoff in seconds, before jitter. Defaults to 3600.
+        jitter: The fraction of the backoff that is randomly added or subtracted. Defaults to 0.2 (20%).
+
+    Example:
+        ```python
+        client.submit("send_mail", b"...", retry=Retry(max_attempts=8, backoff_base=1, cap=60))
+        ```
+    """
+
+    max_attempts: int = limits.ATTEMPTS_DEFAULT
+    backoff_base: float = limits.BACKOFF_BASE_MS_DEFAULT / 1000
+    factor: float = limits.BACKOFF_FACTOR_MILLI_DEFAULT / 1000
+    cap: float = limits.BACKOFF_CAP_MS_DEFAULT / 1000
+    jitter: float = limits.BACKOFF_JITTER_MILLI_DEFAULT / 1000
+
+    @staticmethod
+    def after(seconds: float, message: str = "") -> RetryAfter:
+        """Return an exception that fails the current attempt and sets the delay before the next one.
+
+        Use it inside a task: ``raise Retry.after(30)``. The attempt counts toward ``max_attempts``.
+
+        Args:
+            seconds: Seconds to wait before the next attempt, instead of the normal backoff.
+            message: The error message to record for this attempt.
+        """
+        return RetryAfter(seconds, message)
+
+
+@attrs.frozen
+class Unique:
+    """A deduplication key that prevents a second task from being created while another task holds the key.
+
+    Pass it as the ``unique`` option. A duplicate submission returns the ID of the task that holds the key, even if the
+    payloads differ. Keys share one namespace across all queues and task types.
+
+    Attributes:
+        key: The deduplication key, at most 256 characters.
+        during: How long the task holds the key. With ``"running"`` (the default), it holds the key while it is queued
+            or running. With ``"pending"``, it releases the key when it starts.
+        seconds: If set, the task instead holds the key for this many seconds after submission, even if it finishes
+            earlier. The maximum is one day.
+
+    Example:
+        ```python
+        client.submit("reindex", b"42", unique=Unique("reindex-42", during="pending"))
+        ```
+    """
+
+    key: str
+    during: Literal["pending", "running"] = "running"
+    seconds: float | None = None
+
+
+@attrs.frozen
+class Debounce:
+    """A debounce rule: when tasks with the same key are submitted in quick succession, only the last one runs.
+
+    Pass it as the ``unique`` option. A new task replaces the queued task that has the same type, queue and key. The
+    replaced task is cancelled, and callers that wait for it receive the replacement's outcome. A task that has started
+    is never replaced. You cannot combine ``Debounce`` with ``delay``, ``not_before`` or ``depends_on``.
+
+    Attributes:
+        key: The debounce key, at most 256 characters.
+        seconds: Seconds that each task waits for a replacement before it can start.
+        at_most: The maximum total wait in seconds, measured from the first submission. Defaults to no limit.
+
+    Example:
+        ```python
+        client.submit("reindex", b"42", unique=Debounce("doc-42", seconds=5, at_most=60))
+        ```
+    """
+
+    key: str
+    seconds: float
+    at_most: float | None = None
+
+
+@attrs.frozen
+class After:
+    """A dependency on the outcome of another task or group, for use in ``depends_on``.
+
+    If the other task finishes with an outcome that does not match ``on``, the dependent task is skipped.
+
+    Attributes:
+        task: The ID of the task or group to wait for.
+        on: The required outcome. ``"success"`` (the default) means that it completed, ``"failure"`` that it finished in
+            any other state, and ``"done"`` accepts both.
+        result_to: Set this to pass the other task's result or error to the dependent task in ``current().parents``. For
+            an ``@app.task`` function, a parameter name also passes the result as that argument. Use ``""`` for
+            ``current().parents`` only. By default, nothing is passed.
+
+    Example:
+        ```python
+        fetch = client.submit("fetch", b"https://example.org")
+        client.submit("alert", depends_on=[After(fetch.id, on="failure")])
+        ```
+    """
+
+    task: TaskId
+    on: Literal["success", "failure", "done"] = "success"
+    result_to: str | None = None
+
+
+@attrs.frozen(slots=False)
+class TaskSpec:
+    """A task to submit: its type, payload and options.
+
+    Durations are in seconds. An option that you leave unset uses the queue's setting, if there is one, and otherwise
+    the broker's default.
+
+    Attributes:
+        type: The task type, which selects the handler that runs the task.
+        payload: The bytes passed to the handler, at most 10 MiB.
+        queue: The queue name. Defaults to ``"default"``. Queues are created on first use.
+        priority: An integer from 0 to 255. Higher priorities start first. Defaults to 150.
+        delay: Seconds to wait before the task can start. Cannot be combined with ``not_before``.
+        not_before: The earliest start time, as a timezone-aware datetime or a Unix timestamp.
+        expires_in: Seconds within which the task must start. Otherwise its state becomes ``expired``.
+        timeout: The time limit for each attempt, in seconds. An attempt that exceeds it fails.
+        deadline: Seconds after submission by which the task must finish, across all attempts. Otherwise its state
+            becomes ``dead``.
+        retry: The retry policy. The broker's default is ``Retry()``: 5 attempts with exponential backoff.
+        unique: A deduplication key, as a string or a ``Unique``, or a ``Debounce`` rule. A string is held while the
+            task is queued or running. If another task holds the key, the submission returns that task's ID with the
+            outcome ``duplicate``.
+        idempotency_key: A key that makes the submission safe to repeat. Submitting the same task with the same key
+            returns the first task's ID with the outcome ``duplicate``. Different content raises ``Conflict``.
+        tags: Up to 32 labels by which you can filter tasks.
+        headers: String metadata for the handler, at most 8 KiB in total.
+        content_type: The media type of the payload. Defaults to ``application/octet-stream``.
+        result_ttl: Seconds to keep the result after the task completes. The broker's default is one day.
+        id: The task's UUID. By default, the client generates one.
+        depends_on: Up to 1,000 tasks or groups to wait for. A plain ID must complete successfully. Use ``After`` for
+            other conditions. Each dependency must already exist or be in the same batch.
+        order_key: Tasks in the queue that share this key run one at a time, in the order in which they became pending.
+        concurrency_key: Tasks in the queue that share this key share a concurrency limit across all workers.
+        concurrency: The maximum number of running tasks for ``concurrency_key``. The value also applies to other tasks
+            with that key from now on. A key without a limit uses the queue's ``key_concurrency``, or 1.
+        rate_key: Tasks in the queue that share this key share a rate limit across all workers.
+        rate: The rate limit for ``rate_key``, such as ``"100/s"``. The value also applies to other tasks with that key
+            from now on. A key without a limit uses the queue's ``key_rate``, or is unlimited.
+        fair_key: Tasks of equal priority start round-robin across the values of this key, such as tenant IDs.
+        promise: If true, the task is a promise (an approval or callback). No worker runs it. It waits until you call
+            ``Client.complete`` or ``Client.fail``, and expires after ``expires_in``, which defaults to one year.
+        kept_for: The ID of another task. This task and its result are retained until that task finishes.
+        undo_after: Seconds for which a durable task can still be retried manually after its last attempt fails. After
+            that, its compensations (``undo``) run. Defaults to one day.
+
+    Example:
+        ```python
+        specs = [TaskSpec("resize", name.encode(), queue="images", timeout=60) for name in ["a.png", "b.png"]]
+        client.submit_many(specs)
+        ```
+    """
+
+    type: str
+    payload: bytes = b""
+    queue: str = "default"
+    priority: int = limits.PRIORITY_DEFAULT
+    delay: float | None = None
+    not_before: Moment | None = None
+    expires_in: float | None = None
+    timeout: float | None = None
+    deadline: float | None = None
+    retry: Retry | None = None
+    unique: Unique | Debounce | str | None = None
+    idempotency_key: str | None = None
+    tags: Iterable[str] = ()
+    headers: Mapping[str, str] | None = None
+    content_type: str = CONTENT_TYPE_DEFAULT
+    result_ttl: float | None = None
+    id: TaskId | None = None
+    depends_on: Iterable[TaskId | After] = ()
+    order_key: str | None = None
+    concurrency_key: str | None = None
+    concurrency: int | None = None
+    rate_key: str | None = None
+    rate: str | None = None
+    fair_key: str | None = None
+    promise: bool = False
+    kept_for: TaskId | None = None
+    undo_after: float | None = None
+
+
+class EachSubmit(TypedDict, total=False):
+    """Keyword types of the options that can also be set as defaults for a task function."""
+
+    queue: str
+    priority: int
+    delay: float | None
+    expires_in: float | None
+    timeout: float | None
+    deadline: float | None
+    retry: Retry | None
+    headers: Mapping[str, str] | None
+    result_ttl: float | None
+    undo_after: float | None
+    concurrency: int | None
+    rate: str | None
+
+
+class OneSubmit(EachSubmit, total=False):
+    """Keyword types of the submission options that both ``App`` tasks and clients accept."""
+
+    not_before: datetime.datetime | float | None
+    idempotency_key: str | None
+    id: TaskId | None
+    depends_on: Iterable[TaskId | After]
+
+
+class TaskFields(OneSubmit, total=False):
+    """Keyword types of the ``TaskSpec`` fields that ``Client.submit`` accepts."""
+
+    tags: Iterable[str]
+    unique: Unique | Debounce | str | None
+    content_type: str
+    order_key: str | None
+    concurrency_key: str | None
+    rate_key: str | None
+    fair_key: str | None
+    promise: bool
+    kept_for: TaskId | None
+
+
+# ---- what is seen of it ------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class Attempt:
+    """One past attempt in a task's history.
+
+    Attributes:
+        outcome: How the attempt ended, such as ``completed``, ``failed``, ``timed_out``, ``released``, ``snoozed``,
+            ``crashed``, ``cancelled`` or ``deadline``. ``followed`` means that the handler delegated its result to
+            other tasks. ``stale`` records a report that was rejected because its attempt no longer held the task.
+        attempt: The attempt number, starting at 1.
+        fence: The attempt's fencing token.
+        started_at: When the attempt started, as a Unix timestamp.
+        ended_at: When the attempt ended, as a Unix timestamp.
+        worker: The name of the worker that ran the attempt.
+        error: The error as ``(type, message, traceback)``, or None.
+        times: For a ``stale`` entry, how many reports were rejected.
+        more: Fields from a newer broker that this client version does not recognize.
+    """
+
+    outcome: str
+    attempt: int | None = None
+    fence: int | None = None
+    started_at: float | None = None
+    ended_at: float | None = None
+    worker: str | None = None
+    error: tuple[str, ...] | None = None
+    times: int = 1
+    more: dict[str, Any] = attrs.field(factory=dict)
+
+
+@attrs.frozen
+class Progress:
+    """The latest progress report of a running task.
+
+    Attributes:
+        done: The amount of work done, in a unit that the task chooses.
+        total: The total amount of work, or None if the task did not report it.
+        note: An optional status message.
+        at: When the leader received the report, as a Unix timestamp.
+    """
+
+    done: float
+    total: float | None = None
+    note: str | None = None
+    at: float | None = None
+
+
+@attrs.frozen
+class TaskInfo:
+    """A snapshot of a task's state, as returned by ``Client.get``, ``Client.wait`` and ``Client.list``.
+
+    Fields that end in ``_at`` are Unix timestamps. A field is None if it does not apply yet or was not requested.
+
+    Attributes:
+        id: The task ID.
+        type: The task type.
+        queue: The queue name.
+        state: ``waiting``, ``scheduled``, ``pending`` or ``running``, or one of the final states ``completed``,
+            ``cancelled``, ``expired``, ``skipped`` and ``dead``.
+        priority: The priority, from 0 to 255. Higher priorities start first.
+        attempt: The number of attempts that count toward the limit, including the running one.
+        attempts_max: The maximum number of attempts.
+        crashes: How many times a worker lost its lease on the task, for example because the worker died.
+        snoozes: How many times the task was snoozed.
+        stale: How many reports were rejected because their attempt no longer held the task.
+        fence: The fencing token of the latest attempt, or 0 before the first attempt.
+        created_at: When the task was submitted.
+        due_at: When a scheduled or suspended task is due to run.
+        started_at: When the latest attempt started.
+        ended_at: When the task reached its final state.
+        expires_at: When the task expires if it has not started.
+        deadline_at: When the task becomes ``dead`` if it has not finished.
+        timeout: The time limit for each attempt, in seconds.
+        reason: Why the task is in its state, such as ``attempts`` for a dead task that used all its attempts.
+        cancelling: True if cancellation was requested and the handler has not stopped yet.
+        worker: The name of the worker that is running the task or ran it last.
+        payload: The submitted bytes.
+        content_type: The media type of the payload.
+        result: The bytes that the handler returned. None before the task completes and after ``result_ttl`` passes.
+        result_content_type: The media type of the result.
+        error: The error of the last failed attempt, as ``(type, message, traceback)``.
+        history: Past attempts, oldest first.
+        history_dropped: How many older attempts are no longer in ``history``.
+        tags: The task's tags.
+        headers: The task's headers.
+        progress: The latest progress report of a running task. Reports are lost when the leader changes.
+        progress_known: False if a follower served the request, because only the leader has progress reports. Pass
+            ``linearizable=True`` to read from the leader.
+        checkpoint_bytes: The size of the checkpoint saved for the next attempt, or None if there is no checkpoint.
+        depends_on: The dependencies as ``(id, on)`` pairs, where ``on`` is ``success``, ``failure`` or ``done``.
+        replaced_by: The ID of the task that replaced this one through ``Debounce``.
+        group: The ID of the group that contains the task.
+        step: True if the task is an intermediate member whose result is not part of its group's result.
+        members: If this record describes a group, the number of members in each state. See ``Client.group``.
+        arguments: The arguments formatted as in a function call, at most 200 characters.
+        celery: Celery's metadata, if the task was sent through tq's Celery transport. ``result`` then contains the
+            Celery result as JSON.
+        index: The log index at which the data was read.
+        more: Fields from a newer broker that this client version does not recognize.
+    """
+
+    id: str
+    type: str
+    queue: str
+    state: str
+    priority: int
+    attempt: int = 0
+    attempts_max: int | None = None
+    crashes: int = 0
+    snoozes: int = 0
+    stale: int = 0
+    fence: int = 0
+    created_at: float | None = None
+    due_at: float | None = None
+    started_at: float | None = None
+    ended_at: float | None = None
+    expires_at: float | None = None
+    deadline_at: float | None = None
+    timeout: float | None = None
+    reason: str | None = None
+    cancelling: bool = False
+    worker: str | None = None
+    payload: bytes | None = None
+    content_type: str | None = None
+    result: bytes | None = None
+    result_content_type: str | None = None
+    error: tuple[str, ...] | None = None
+    history: tuple[Attempt, ...] = ()
+    history_dropped: int = 0
+    tags: tuple[str, ...] = ()
+    headers: dict[str, str] = attrs.field(factory=dict)
+    progress: Progress | None = None
+    progress_known: bool = True
+    checkpoint_bytes: int | None = None
+    depends_on: tuple[tuple[str, str], ...] = ()
+    replaced_by: str | None = None
+    group: str | None = None
+    step: bool = False
+    members: dict[str, int] | None = None
+    arguments: str | None = None
+    celery: CeleryTask | None = None
+    index: int = 0
+    more: dict[str, Any] = attrs.field(factory=dict)
+
+    @property
+    def ended(self) -> bool:
+        """Whether the task is in a final state: completed, cancelled, expired, skipped or dead."""
+        return self.state in END_NAMES

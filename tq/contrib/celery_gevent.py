@@ -1,0 +1,66 @@
+"""For Celery's pools of gevent and eventlet. Python's threads are green there: they take turns in a real one.
+
+eventlet takes ``select.poll`` away from all modules: the client waits by ``select.select`` instead, which lets others
+run. (gevent has a ``poll`` of its own kind.)
+"""
+
+from __future__ import annotations
+
+import select
+import sys
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from tq.client import sync_client
+from tq.client.io import fast_path, sync_driver
+from tq.net import connect
+
+
+class Poll:
+    """As of ``select.poll``, as far as the client uses it."""
+
+    def __init__(self) -> None:
+        self._events: dict[int, int] = {}
+
+    def register(self, file: object, events: int) -> None:
+        self._events[_number(file)] = events
+
+    def unregister(self, file: object) -> None:
+        del self._events[_number(file)]
+
+    def poll(self, wait_ms: float | None = None) -> list[tuple[int, int]]:
+        reads = [number for number, events in self._events.items() if events & select.POLLIN]
+        writes = [number for number, events in self._events.items() if events & select.POLLOUT]
+        readable, writable, _ = select.select(reads, writes, [], None if wait_ms is None else wait_ms / 1000)
+        found = dict.fromkeys(readable, select.POLLIN)
+        for number in writable:
+            found[number] = found.get(number, 0) | select.POLLOUT
+        return list(found.items())
+
+
+def _number(file: object) -> int:
+    return file if isinstance(file, int) else file.fileno()  # type: ignore[attr-defined]
+
+
+def real_threads() -> Callable[[Callable[[], object], tuple[()]], object] | None:
+    """What starts a real one; None: those of ``threading`` are real."""
+    gevent: Any = sys.modules.get("gevent.monkey")
+    eventlet: Any = sys.modules.get("eventlet.patcher")
+    start: Callable[..., object] | None = None
+    if gevent is not None and gevent.is_module_patched("threading"):
+        start = gevent.get_original("_thread", "start_new_thread")
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        start = eventlet.original("_thread").start_new_thread
+    return start
+
+
+def enter() -> None:
+    """Where it is needed. Green threads save nothing by a connection that is lent, and eventlet lets a single one wait
+    for a socket."""
+    if real_threads() is not None:
+        sync_driver.Shell.lends = False
+    if not hasattr(select, "poll"):
+        names = {name: getattr(select, name) for name in ("select", "POLLIN", "POLLOUT", "POLLHUP", "POLLERR")}
+        for module in (sync_client, fast_path, sync_driver, connect):
+            vars(module)["select"] = SimpleNamespace(**names, poll=Poll)

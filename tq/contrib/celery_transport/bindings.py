@@ -1,0 +1,136 @@
+"""Which queues are bound to which exchange, for all processes: who publishes to an
+exchange may not be who has declared the queues.
+
+They are notes of tq: the bindings of an exchange are counted, and each one stands under its number. Celery needs them
+only where routes name an exchange instead of a queue. For a ``Broadcast`` its senders do not even declare the exchange:
+so one that sends to all who listen is known, too.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.client.clock import SteadyClock
+from tq.client.operations.outbox import outbox_here
+from tq.client.sync_client import Client
+from tq.errors import BrokerUnavailable, PermissionDenied
+
+FOREVER: Final = limits.DURATION_MS_MAX / 1000
+FRESH: Final = 10.0
+"""So long others may not know of a new binding, in seconds."""
+
+Binding = tuple[str, str | None, str]
+"""Routing key, its pattern, queue; as kombu's exchanges have them."""
+ANY_KEY: Final = ".*"
+FANOUT: Final = b"fanout"
+
+
+@attrs.frozen
+class Exchange:
+    """As it was when it was read. rows: with the number of each."""
+
+    read_s: float
+    rows: dict[Binding, int] = attrs.field(factory=dict)
+    is_fanout: bool = False
+
+
+class Bindings:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._clock = SteadyClock()
+        self._known: dict[str, Exchange] = {}
+        self._unsaved: dict[tuple[str, Binding], None] = {}  # Declared in an outbox while no broker was reachable.
+
+    def add(self, exchange: str, binding: Binding) -> None:
+        """Store a binding. In an outbox, a direct binding is kept in this process until a broker is reachable."""
+        try:
+            self._save(exchange, binding)
+        except BrokerUnavailable:
+            if outbox_here() is None or binding[1] is not None:
+                raise
+            self._unsaved[exchange, binding] = None
+
+    def _save(self, exchange: str, binding: Binding) -> None:
+        if binding != (exchange, None, exchange) and binding not in self._read(exchange).rows:
+            text = json.dumps(binding)
+            (number,) = self._client.change_notes(
+                [("count", _key(exchange), blake2b(text.encode(), digest_size=16).hexdigest(), FOREVER)]
+            )
+            self._client.change_notes([("set", _key(exchange, number), text.encode(), FOREVER)])
+            del self._known[exchange]
+
+    def remove(self, exchange: str, binding: Binding) -> None:
+        """Remove a binding if it exists."""
+        self._unsaved.pop((exchange, binding), None)
+        number = self._read(exchange).rows.get(binding)
+        if number is not None:
+            self._client.change_notes([("remove", _key(exchange, number), None, 0)])
+            del self._known[exchange]
+
+    def add_fanout(self, exchange: str) -> None:
+        """It sends to all who listen."""
+        if not self._read(exchange).is_fanout:
+            with suppress(PermissionDenied):  # then its senders have to declare it
+                self._client.change_notes([("set", _key(exchange, "kind"), FANOUT, FOREVER)])
+            del self._known[exchange]
+
+    def is_fanout(self, exchange: str) -> bool:
+        return self._read(exchange).is_fanout
+
+    def queues(self, exchange: str, routing_key: str) -> list[str]:
+        """Return the queues that receive a message.
+
+        A queue named like both its exchange and its routing key is bound implicitly. An outbox must work without a
+        broker, so it falls back to that rule and to the bindings that this process last read or declared.
+        """
+        try:
+            for unsaved in list(self._unsaved):
+                self._save(*unsaved)
+                del self._unsaved[unsaved]
+            return _matching(self._read(exchange), exchange, routing_key)
+        except BrokerUnavailable:
+            last = self._known.get(exchange, Exchange(0))
+            declared = {binding: 0 for name, binding in self._unsaved if name == exchange}
+            found = _matching(attrs.evolve(last, rows=last.rows | declared), exchange, routing_key)
+            if outbox_here() is None or not found:
+                raise
+            return found
+
+    def _read(self, exchange: str) -> Exchange:
+        now_s = self._clock.monotonic_s()
+        known = self._known.get(exchange)
+        if known is None or now_s - known.read_s >= FRESH:
+            try:
+                count, kind = self._client.notes([_key(exchange), _key(exchange, "kind")])[1]
+            except PermissionDenied:  # a key that is bound to queues sees none
+                count = kind = None
+            keys = [_key(exchange, number) for number in range(1, int(count or 0) + 1)]
+            rows = self._client.notes(keys[-limits.BATCH_TASKS_MAX :])[1] if keys else []
+            numbers = {_binding(row): number for number, row in enumerate(rows, 1) if row is not None}
+            known = self._known[exchange] = Exchange(now_s, numbers, kind == FANOUT)
+        return known
+
+
+def _matching(known: Exchange, exchange: str, routing_key: str) -> list[str]:
+    found = [
+        queue
+        for key, pattern, queue in known.rows
+        if (key == routing_key if pattern is None else re.match(pattern, routing_key))
+    ]
+    return found or ([exchange] if exchange == routing_key and not known.is_fanout else [])
+
+
+def _key(exchange: str, number: int | str | None = None) -> str:
+    return f"kombu.bindings.{exchange}" if number is None else f"kombu.bindings.{exchange}/{number}"
+
+
+def _binding(row: bytes) -> Binding:
+    key, pattern, queue = json.loads(row)
+    return key, pattern, queue

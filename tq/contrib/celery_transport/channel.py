@@ -1,0 +1,346 @@
+"""kombu's channel over tq: what Celery declares, publishes and consumes. ``transport.py`` has the theory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+from amqp.exceptions import NotFound as NoQueue
+from amqp.protocol import queue_declare_ok_t
+from kombu.exceptions import ChannelError
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.utils.json import dumps
+
+from tq.client.operations.outbox import CommitHooks, outbox_here
+from tq.contrib.celery_transport.batch import Batch
+from tq.contrib.celery_transport.bindings import ANY_KEY
+from tq.contrib.celery_transport.consumer import Delivery, Intake
+from tq.contrib.celery_transport.messages import message_of, next_tag
+from tq.contrib.celery_transport.queues import DECLARED, PASSING, declared
+from tq.contrib.celery_transport.revoke import revoke_waiting
+from tq.contrib.celery_transport.worker_hooks import runnable_types, stop_tasks, worker_of
+from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
+
+if TYPE_CHECKING:
+    from tq.contrib.celery_transport.transport import Transport
+
+TRANSIENT: Final = 1
+CANCEL_PAGE: Final = 1_000
+CONTROL: Final = ".pidbox"
+"""Exchanges of remote control end so."""
+PAYLOAD: Final = 1
+"""Part of a task."""
+PROPERTIES: Final = {
+    "app_id", "body_encoding", "cluster_id", "content_encoding", "content_type", "correlation_id", "delivery_info", "delivery_mode",
+    "delivery_tag", "expiration", "message_id", "priority", "reply_to", "timestamp", "type", "user_id",
+}  # fmt: skip
+"""Those of AMQP and kombu's own; others travel nowhere."""
+
+
+class Received(virtual.Message):
+    """
+    Attributes:
+        delivery: of one that is a task.
+    """
+
+    delivery: Delivery | None = None
+
+
+@attrs.frozen
+class Consumer:
+    queue: str
+    no_ack: bool
+    callback: Callable[[Received], object]
+
+
+class Channel(virtual.Channel):
+    Message = Received
+    supports_fanout = True
+    do_restore = False
+    from_transport_options = ()
+
+    def __init__(self, connection: Transport, **kwargs: Any) -> None:
+        super().__init__(connection, **kwargs)
+        self.closed = False
+        self._by_tag: dict[str, Consumer] = {}
+        self._deliveries: dict[str, Delivery] = {}
+        self._numbers = count(1)
+        self._worker: Any = None
+        self._intake = Intake(
+            connection.tq,
+            connection.new_client,
+            lambda: runnable_types(self._worker),
+            lambda item: connection.inbox.put((self, item)),
+            stop_tasks,
+        )
+
+    # ---- queues ------------------------------------------------------------------------------------
+
+    def queue_declare(
+        self,
+        queue: str | None = None,
+        passive: bool = False,
+        durable: bool = False,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: Mapping[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> queue_declare_ok_t:
+        queue = queue or f"amq.gen-{self._next_delivery_tag()}"
+        if passive:
+            size = self._size(queue)
+            if size is None and not any(self.state.queue_bindings(queue)):
+                raise NoQueue(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", 404)
+        else:
+            said = DECLARED.get(queue)
+            if said is None:
+                said = DECLARED[queue] = declared(queue, durable, exclusive, auto_delete, arguments or {})
+            if said.is_passing:
+                self.connection.subscriber(queue).open()
+            size = self._size(queue)
+        return queue_declare_ok_t(queue, size or 0, 0)
+
+    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **kwargs: Any) -> dict[str, Any]:
+        return dict(to_rabbitmq_queue_arguments(arguments, **kwargs))
+
+    def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
+        kind, bindings = self.typeof(exchange), self.connection.bindings
+        is_fanout = kind.type == "fanout"
+        if is_fanout and not exchange.endswith(CONTROL):  # whose senders declare it
+            bindings.add_fanout(exchange)
+        if queue not in self.connection.subscribers and not (
+            is_fanout and DECLARED.get(queue, PASSING).has_one_consumer
+        ):
+            bindings.add(exchange, (routing_key, ANY_KEY if is_fanout else pattern, queue))
+            return
+        subscriber = self.connection.subscriber(queue)
+        subscriber.topics[exchange, routing_key if kind.type == "direct" else None] = None
+        if kind.type == "topic":
+            subscriber.fits.setdefault(exchange, []).append(partial(_fits, kind, exchange, pattern))
+        subscriber.open()
+
+    def queue_unbind(
+        self, queue: str, exchange: str, routing_key: str = "", arguments: Any = None, **kwargs: Any
+    ) -> None:
+        self.state.binding_delete(queue, exchange, routing_key)
+        kind = self.typeof(exchange)
+        key, pattern, _ = kind.prepare_bind(queue, exchange, routing_key, arguments)
+        self.connection.bindings.remove(exchange, (key, ANY_KEY if kind.type == "fanout" else pattern, queue))
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
+        if if_empty and self._size(queue):
+            return
+        if not self.connection.forget(queue) and queue not in self.connection.gone:
+            self._purge(queue)
+            for exchange, routing_key, arguments in list(self.state.queue_bindings(queue)):
+                self.queue_unbind(queue, exchange, routing_key, arguments)
+
+    def _size(self, queue: str) -> int | None:
+        """How many messages wait there; None: nothing was ever sent there, and nobody has decided anything for it."""
+        if queue in self.connection.subscribers or outbox_here() is not None:  # which needs no broker
+            return 0
+        try:
+            return next((info.length for info in self.connection.tq.queues() if info.name == queue), None)
+        except PermissionDenied:  # who may only send declares queues as well
+            return 0
+
+    def _purge(self, queue: str) -> int:
+        """Cancelled, and kept as other ended tasks are: `tq retry` brings them back."""
+        tq, purged = self.connection.tq, 0
+        while ids := [task.id for task in tq.list(queue=queue, state="queued", limit=CANCEL_PAGE).tasks]:
+            purged += sum(changed.state == "cancelled" for changed in tq.cancel_many(ids))
+        return purged
+
+    # ---- publishing --------------------------------------------------------------------------------
+
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str, routing_key: str, batch: Batch | None = None, **kwargs: Any
+    ) -> None:
+        self._inplace_augment_message(message, exchange, routing_key)
+        kind = self._kind(exchange)
+        is_task = "task" in message["headers"]
+        is_passing = message["properties"].get("delivery_mode") == TRANSIENT and not is_task
+        if is_passing and kind != "fanout":
+            self.connection.publisher.tell((exchange, routing_key, dumps(message).encode()))
+            return
+        queues = self.connection.bindings.queues(exchange, routing_key) if exchange else [routing_key]
+        if kind == "fanout":
+            revoke_waiting(self.connection.tq, exchange, message)
+            self._broadcast(exchange, routing_key, message)
+        elif is_task and not queues:
+            raise ChannelError(f"no queue is bound to exchange {exchange!r} with a key that fits {routing_key!r}")
+        put = self._put if batch is None else batch.add
+        for queue in queues:
+            put(queue, message)
+
+    def _broadcast(self, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+        """Send to the current listeners. A broadcast task cannot be an outbox row, so it waits for the commit."""
+        send = partial(self.connection.tq.tell, [(exchange, routing_key, dumps(message).encode())])
+        task = message["headers"].get("task")
+        outbox = None if task is None else outbox_here()
+        if outbox is None:
+            send()
+        elif isinstance(outbox, CommitHooks):
+            outbox.on_commit(send)
+        else:
+            raise InvalidRequest(
+                f"cannot write {task} to the outbox because it is routed to the broadcast exchange {exchange!r}, "
+                "which stores nothing. Send it after the commit, outside the outbox."
+            )
+
+    def _kind(self, exchange: str) -> str:
+        if not exchange:
+            return "direct"
+        if exchange not in self.state.exchanges and self.connection.bindings.is_fanout(exchange):
+            return "fanout"
+        return str(self.typeof(exchange).type)
+
+    def _inplace_augment_message(self, message: dict[str, Any], exchange: str, routing_key: str) -> None:
+        """Text stays text, so that people can read it. The tag, which names the message,
+        is kept when kombu publishes it again."""
+        properties = message["properties"]
+        properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        properties.setdefault("delivery_tag", next_tag(message["headers"]))
+        message["properties"] = properties = {name: properties[name] for name in PROPERTIES & properties.keys()}
+        if not isinstance(message["body"], str):
+            message["body"], properties["body_encoding"] = self.encode_body(message["body"], self.body_encoding)
+
+    def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
+        """Sent again it is the same task, so it runs once. Another message with its id is a task of its own."""
+        task = self.connection.task_of(queue, message)
+        try:
+            self.connection.submit(task)
+        except Conflict:
+            if not self._is_sent(task.id, message):
+                with suppress(Conflict):  # then this one is
+                    self.connection.submit(self.connection.task_of(queue, message, is_other=True))
+
+    def _is_sent(self, id: Any, message: dict[str, Any]) -> bool:
+        """Whether the task with this id is this message, though it may say something else."""
+        try:
+            payload = self.connection.tq.get(id, parts=PAYLOAD).payload
+        except NotFound:  # it was purged
+            return False
+        return payload is not None and message["properties"]["delivery_tag"].encode() in payload
+
+    def create_publish_batch(self, max_size: int) -> Batch:
+        return Batch(self, self._put, max_size)
+
+    # ---- consuming ---------------------------------------------------------------------------------
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        super().basic_qos(prefetch_size, prefetch_count, apply_global)
+        self._intake.prefetch(prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Received], object], consumer_tag: str, **kwargs: Any
+    ) -> None:
+        self._by_tag[consumer_tag] = Consumer(queue, no_ack, callback)
+        self._worker = self._worker or worker_of(callback)
+        subscriber = self.connection.subscribers.get(queue)
+        if subscriber is not None:
+            subscriber.listen(partial(self._heard, queue))
+        self._take()
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        consumer = self._by_tag.pop(consumer_tag, None)
+        if consumer is not None:
+            self.connection.forget(consumer.queue)
+            self._take()
+
+    def _take(self) -> None:
+        queues = [consumer.queue for consumer in self._by_tag.values() if self._has_tasks(consumer.queue)]
+        self._intake.take_from(list(dict.fromkeys(queues)))
+
+    def _has_tasks(self, queue: str) -> bool:
+        """Those that are sent to a worker's queue by its name last, also if the queue vanishes with the worker."""
+        subscriber = self.connection.subscribers.get(queue)
+        return subscriber is None or (self._worker is not None and not subscriber.hears_all)
+
+    def _heard(self, queue: str, data: bytes) -> None:
+        self.connection.inbox.put((self, (queue, data)))
+
+    def deliver(self, item: list[Delivery] | tuple[str, bytes]) -> None:
+        """To the consumers, in the thread that drains the connection."""
+        if isinstance(item, tuple):
+            queue, data = item
+            consumer = self._consumer(queue)
+            if consumer is not None:
+                consumer.callback(self._message(message_of(data)))
+            return
+        while item:
+            delivery = item.pop(0)
+            consumer = self._consumer(delivery.grant.spec.queue)
+            if consumer is None:
+                self._intake.give_back(delivery)
+                continue
+            message = self._task(delivery)
+            if consumer.no_ack:
+                self.basic_ack(message.delivery_tag)
+            try:
+                consumer.callback(message)
+            except BaseException:
+                if item:
+                    self.connection.inbox.put((self, item))
+                raise
+
+    def _consumer(self, queue: str) -> Consumer | None:
+        return next((consumer for consumer in self._by_tag.values() if consumer.queue == queue), None)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Received | None:
+        delivery = self._intake.get(queue)
+        if delivery is None:
+            return None
+        message = self._task(delivery)
+        if no_ack:
+            self.basic_ack(message.delivery_tag)
+        return message
+
+    def _task(self, delivery: Delivery) -> Received:
+        message = self._message(message_of(delivery.grant.payload, delivery.grant.id))
+        grant = delivery.grant
+        message.delivery_info["redelivered"] = grant.attempt > 1 or grant.crashes > 0 or grant.checkpoint is not None
+        message.delivery = delivery
+        self._deliveries[message.delivery_tag] = delivery
+        return message
+
+    def _message(self, raw: dict[str, Any]) -> Received:
+        raw["properties"]["delivery_tag"] = str(next(self._numbers))
+        return self.Message(raw, channel=self)
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        for delivery in self._settled(delivery_tag, multiple):
+            self._intake.acknowledge(delivery)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        for delivery in self._settled(delivery_tag):
+            if requeue:
+                self._intake.give_back(delivery)
+            else:
+                self._intake.bury(delivery)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        for tag in list(self._deliveries):
+            self.basic_reject(tag, requeue=True)
+
+    def _settled(self, tag: str, multiple: bool = False) -> list[Delivery]:
+        tags = [known for known in self._deliveries if int(known) <= int(tag)] if multiple else [tag]
+        return [self._deliveries.pop(tag) for tag in tags if tag in self._deliveries]
+
+    def close(self) -> None:
+        if not self.closed:
+            self.closed = True
+            for tag in list(self._by_tag):
+                self.basic_cancel(tag)
+            self._intake.close()
+            self.connection.close_channel(self)
+
+
+def _fits(kind: Any, exchange: str, pattern: str | None, key: str) -> bool:
+    """Whether a queue that is bound with this pattern gets what has this key."""
+    return bool(kind.lookup([("", pattern, "queue")], exchange, key, None))

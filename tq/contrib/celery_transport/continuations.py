@@ -1,0 +1,42 @@
+"""Keeps the messages that continue a running Celery task out of the outbox.
+
+``retry`` and ``replace`` publish a message and then raise an exception, which rolls back the surrounding transaction.
+As an outbox row, the message would disappear and the task would never finish. ``add_to_chord`` increases the size of
+the chord immediately, so after a rollback the chord would wait forever. These calls therefore publish directly, as they
+do on other brokers. Celery has no hook for them, so the methods are wrapped.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Final
+
+from tq.client.operations.outbox import keeping_in
+
+_METHODS: Final = ("retry", "replace", "add_to_chord")
+
+
+def exempt_continuations() -> None:
+    """Wrap the methods of Celery's ``Task`` in a worker process. Calling this again has no effect."""
+    if "celery.worker" not in sys.modules:
+        return
+    from celery.app.task import Task
+
+    for name in _METHODS:
+        original = getattr(Task, name)
+        if not hasattr(original, "bypasses_tq_outbox"):
+            setattr(Task, name, _bypassing_outbox(original))
+
+
+def _bypassing_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def method(task: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if task.request.is_eager:  # The replacement runs inside this call, and its own submissions are transactional.
+            return original(task, *args, **kwargs)
+        with keeping_in(None):
+            return original(task, *args, **kwargs)
+
+    vars(method)["bypasses_tq_outbox"] = True
+    return method

@@ -1,0 +1,322 @@
+"""Celery's main process, for ``tq worker --celery``: it has the app, sends the signals of a worker's life in Celery's
+order, and forks the processes that run tasks.
+
+Theory. Celery imports an app once and forks then. So what receivers of ``worker_init`` make is there in each process, a
+new one is ready at once, and all share the memory of what was imported. tq's worker has threads, and cannot fork. It
+does so once, before it has any: that copy is this process. It has a socket to the worker, on which it is asked for a
+process, and one for each process, on which it tells how that ended.
+
+It dies with the worker, and those that it has forked die with it.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import os
+import select
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+import billiard
+from celery import bootsteps, current_task, signals
+from celery._state import _set_task_join_will_block
+from celery.app import trace
+from celery.apps import worker
+from celery.concurrency.prefork import process_destructor, process_initializer
+from celery.exceptions import WorkerLostError
+from celery.utils.log import ColorFormatter
+
+from tq import limits
+from tq.contrib.celery_transport import scheduled_runs
+from tq.contrib.celery_transport.ping import PingResponder
+from tq.errors import ConfigError
+from tq.worker.executors import child
+from tq.worker.executors.child import die_with_parent
+from tq.worker.executors.forked_process import CODE, Forked
+from tq.worker.process_state import telemetry
+from tq.worker.process_state.forks import SIGNALS
+
+START: Final = "start"
+READY: Final = "ready"
+DRAINS: Final = "drains"
+LOST: Final = "lost"
+"""Messages from the worker: fork a process, all processes are ready, shutdown has begun, report a lost task. The worker
+closes the socket when it exits."""
+REPORTERS_MAX: Final = 16
+"""Limit on processes that report lost tasks concurrently."""
+ANSWER_S: Final = 30.0
+"""For a process: a receiver of ``worker_ready`` may take its time."""
+
+
+class Life(worker.Worker):
+    """What receivers of Celery's signals get as the worker: all but its pool and its consumer, which are tq's."""
+
+    class Blueprint(bootsteps.Blueprint):
+        name = "tq"
+
+        def __init__(self, steps: object = None, **kwargs: Any) -> None:
+            super().__init__(**kwargs)
+
+    def on_before_init(self, quiet: bool = False, **kwargs: Any) -> None:
+        self.quiet = quiet
+        trace.setup_worker_optimizations(self.app, self.hostname)
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=kwargs)
+
+    def setup_logging(self, colorize: bool | None = None) -> Any:
+        """As Celery does; but whatever logs while a task runs says which, not only loggers of Celery's own making."""
+        found = super().setup_logging(colorize)
+        of_task = [handler.formatter for handler in logging.getLogger("celery.task").handlers if handler.formatter]
+        for handler in logging.getLogger().handlers if of_task else ():
+            if isinstance(handler.formatter, ColorFormatter):
+                handler.setFormatter(Formatter(handler.formatter, of_task[0]))
+        return found
+
+    def begin(self) -> None:
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
+
+    def ready(self) -> None:
+        signals.worker_ready.send(sender=self)
+
+    def drains(self) -> None:
+        signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+
+    def end(self) -> None:
+        self.app.loader.shutdown_worker()
+        signals.worker_shutdown.send(sender=self)
+
+
+class Formatter(logging.Formatter):
+    def __init__(self, plain: logging.Formatter, of_task: logging.Formatter) -> None:
+        super().__init__()
+        self._plain = plain
+        self._of_task = of_task
+
+    def format(self, record: logging.LogRecord) -> str:
+        is_told = record.name.startswith("celery.") or not current_task  # Celery names it in the text
+        return (self._plain if is_told else self._of_task).format(record)
+
+
+class MainProcess:
+    """What the worker has of it."""
+
+    def __init__(self, make: Callable[[], Life]) -> None:
+        """Forks. make: called there.
+
+        Raises:
+            ConfigError: it could not be set up.
+        """
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent = os.getpid()
+        for stream in (sys.stdout, sys.stderr):
+            stream.flush()
+        self.pid = os.fork()
+        if self.pid == 0:
+            ours.close()
+            _live(theirs, parent, make)
+        theirs.close()
+        self._socket = ours
+        self._pings: PingResponder | None = None
+        if not ours.recv(1):
+            os.waitpid(self.pid, 0)
+            raise ConfigError("Celery's main process could not be set up: what it raised stands above")
+        ours.settimeout(ANSWER_S)
+
+    def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> Forked:
+        """See ``tq.worker.executors.processes.ForkServer``."""
+        ours, theirs = socket.socketpair()
+        with theirs:
+            socket.send_fds(self._socket, [json.dumps([START, *arguments]).encode()], [theirs.fileno(), *descriptors])
+            said = self._socket.recv(CODE.size)
+        if not said:
+            ours.close()
+            raise BrokenPipeError(errno.EPIPE, "Celery's main process has ended")
+        return Forked(CODE.unpack(said)[0], ours)
+
+    def respond_to_pings(self, app: Any, node_name: str) -> None:
+        """Respond from ``ready`` until ``close``, as long as the main process can start processes for tasks."""
+        self._pings = PingResponder(app, node_name, self._is_alive)
+
+    def _is_alive(self) -> bool:
+        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+
+    def ready(self) -> None:
+        self._say(READY)
+        if self._pings is not None:
+            self._pings.start()
+
+    def report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
+        """Have a lost task logged as Celery logs it, and its Sentry check-in, if any, closed as failed."""
+        self._say(LOST, text, monitor)
+
+    def drains(self) -> None:
+        self._say(DRAINS)
+
+    def _say(self, word: str, *arguments: object) -> None:
+        with suppress(OSError):  # it has ended
+            self._socket.send(json.dumps([word, *arguments]).encode())
+
+    def close(self) -> None:
+        """When its processes have ended."""
+        if self._pings is not None:
+            self._pings.stop()
+        with self._socket:
+            self._socket.shutdown(socket.SHUT_WR)
+            with suppress(OSError):
+                self._socket.recv(1)
+        os.waitpid(self.pid, 0)
+
+
+# ---- in that process -----------------------------------------------------------------------------------
+
+
+def _live(control: socket.socket, parent: int, make: Callable[[], Life]) -> NoReturn:
+    code = 1
+    try:
+        die_with_parent(parent)
+        for number in SIGNALS:
+            signal.signal(number, _pass)  # the worker says when it is over
+        life = make()
+        life.begin()
+        control.send(b"\0")
+        Forks(control, life).run()
+        life.end()
+        code = 0
+    finally:
+        _leave(code)
+
+
+def _leave(code: int) -> NoReturn:
+    """From a ``finally``: nobody above is to hear of what users' code raised."""
+    if code:
+        traceback.print_exc()
+    try:
+        telemetry.flush()
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError):
+                stream.flush()
+    finally:
+        os._exit(code)
+
+
+def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
+    """Use Celery's logger, template and exception class, so that existing alerts and Sentry issues match."""
+    try:
+        raise WorkerLostError(f"Worker exited prematurely: {text}")
+    except WorkerLostError as error:
+        logging.getLogger("celery.worker.request").exception("Task handler raised error: %r", error)
+    if monitor is not None:
+        scheduled_runs.check_in(monitor, "error")
+
+
+def _pass(_number: int, _frame: object) -> None: ...
+
+
+class Forks:
+    def __init__(self, control: socket.socket, life: Life) -> None:
+        self._control = control
+        self._life = life
+        self._count = 0
+        self._reporters: list[int] = []
+        self._running: dict[int, list[int]] = {}  # by process: where to tell of its end, and what it may need till then
+
+    def run(self) -> None:
+        """Until the worker has closed its end."""
+        ended, wake = socket.socketpair()
+        for end in (ended, wake):
+            end.setblocking(False)
+        signal.signal(signal.SIGCHLD, _pass)
+        signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
+        poll = select.poll()
+        for end in (ended, self._control):
+            poll.register(end, select.POLLIN)
+        while True:
+            ready = [descriptor for descriptor, _ in poll.poll()]
+            if ended.fileno() in ready:
+                ended.recv(4096)
+                self._reap()
+            if self._control.fileno() in ready and not self._hear():
+                break
+        for pid in self._reporters:
+            os.waitpid(pid, 0)
+
+    def _hear(self) -> bool:
+        data, descriptors, _flags, _address = socket.recv_fds(self._control, limits.FRAME_BYTES_MAX, 3)
+        if not data:
+            return False
+        word, *arguments = json.loads(data)
+        if word == START:
+            end, pipe, *spare = descriptors
+            self._count += 1
+            main, pid = os.getpid(), os.fork()
+            if pid == 0:
+                self._work(f"ForkPoolWorker-{self._count}", main, arguments, pipe, *spare)
+            os.close(pipe)
+            self._running[pid] = [end, *spare]
+            self._control.send(CODE.pack(pid))
+        elif word == READY:
+            self._life.ready()
+        elif word == LOST:
+            self._report_lost(*arguments)
+        else:
+            self._life.drains()
+        return True
+
+    def _report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
+        """Report from a short-lived fork. Events queued in this process would be sent again by every later fork."""
+        if len(self._reporters) >= REPORTERS_MAX:
+            os.waitpid(self._reporters.pop(0), 0)
+        main = os.getpid()
+        try:
+            pid = os.fork()
+        except OSError:  # memory is short, which may be why the task was killed
+            _log_lost(text, monitor)
+            return
+        if pid:
+            self._reporters.append(pid)
+            return
+        code = 1
+        try:
+            die_with_parent(main)
+            _log_lost(text, monitor)
+            code = 0
+        finally:
+            _leave(code)
+
+    def _reap(self) -> None:
+        self._reporters = [pid for pid in self._reporters if not os.waitpid(pid, os.WNOHANG)[0]]
+        for pid in list(self._running):
+            ended, status = os.waitpid(pid, os.WNOHANG)
+            if ended:
+                descriptors = self._running.pop(pid)
+                with suppress(OSError):
+                    os.write(descriptors[0], CODE.pack(os.waitstatus_to_exitcode(status)))
+                for descriptor in descriptors:
+                    os.close(descriptor)
+
+    def _work(self, name: str, main: int, arguments: list[str], pipe: int, spare: int = -1) -> NoReturn:
+        """In a new process."""
+        code = 1
+        try:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            self._control.close()
+            for descriptors in self._running.values():
+                for descriptor in descriptors:
+                    os.close(descriptor)
+            for module in (billiard, sys.modules["multiprocessing"]):
+                module.current_process().name = name  # it stands in the log
+            process_initializer(self._life.app, self._life.hostname)
+            _set_task_join_will_block(False)  # tq's worker lets tasks wait for others
+            target, *logs = arguments
+            child.main(target, pipe, main, spare, *logs)
+            process_destructor(os.getpid(), 0)
+            code = 0
+        finally:
+            _leave(code)

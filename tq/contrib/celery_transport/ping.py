@@ -1,0 +1,77 @@
+"""Responses to ``celery inspect ping`` and ``celery status`` for ``tq worker --celery``.
+
+The responder is a thread of the worker process, so it keeps responding while all slots are busy and during a graceful
+shutdown. Other remote control commands get no response.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from kombu.exceptions import ChannelError, KombuError
+
+from tq.errors import TqError
+
+POLL_S: Final = 0.2
+RETRY_S: Final = 1.0
+STOP_S: Final = 1.0
+
+log = logging.getLogger("tq.contrib.under_celery.ping")  # logging configurations use this name
+
+
+class PingResponder:
+    """A node of the app's control mailbox that supports only ``ping``.
+
+    Args:
+        node_name: the name that ``--destination`` selects.
+        is_healthy: pings get no response while this returns False.
+    """
+
+    def __init__(self, app: Any, node_name: str, is_healthy: Callable[[], bool]) -> None:
+        self._app = app
+        self._node = app.control.mailbox.Node(node_name, handlers={"ping": _pong})
+        self._is_healthy = is_healthy
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="tq-celery-ping", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        if self._thread.is_alive():
+            self._thread.join(STOP_S)
+
+    def _run(self) -> None:
+        reported = None
+        while not self._stopped.is_set():
+            try:
+                self._serve()
+            except (KombuError, ChannelError, TqError, OSError) as error:
+                if type(error) is not reported:
+                    reported = type(error)
+                    log.warning("tq: cannot respond to `celery inspect ping`, retrying every second: %s", error)
+                self._stopped.wait(RETRY_S)
+
+    def _serve(self) -> None:
+        with self._app.connection_for_read() as connection:
+            self._node.channel = connection.channel()
+            self._node.listen(callback=self._on_message)
+            while not self._stopped.is_set():
+                with suppress(TimeoutError):
+                    connection.drain_events(timeout=POLL_S)
+
+    def _on_message(self, body: Any, message: Any) -> None:
+        if isinstance(body, dict) and body.get("method") == "ping" and self._is_healthy():
+            try:
+                self._node.handle_message(body, message)
+            except (TypeError, ValueError, KeyError, AttributeError) as error:
+                log.warning("tq: ignored a malformed ping request: %r", error)
+
+
+def _pong(_state: object, **_arguments: object) -> dict[str, str]:
+    return {"ok": "pong"}

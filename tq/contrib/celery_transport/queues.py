@@ -1,0 +1,59 @@
+"""What Celery says of a queue when it declares it, as far as it means something here."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+
+from tq.client.specs import TaskSpec
+
+GONE_SOON_MS: Final = 60_000
+"""A queue that nobody consumes for so long is gone, if it says so: it is for who listens now, as those of monitors and
+of remote control are where they are to be durable."""
+ELSEWHERE: Final = {
+    "x-max-length": "`tq queues set QUEUE --max-length N` bounds it, and refuses what is too much",
+    "x-max-length-bytes": "`tq queues set QUEUE --max-length N` bounds how many tasks wait",
+    "x-expires": "it stays as long as it has tasks",
+    "x-dead-letter-exchange": "what failed is kept: `tq list --state dead`",
+}
+"""What is not obeyed, and what there is instead."""
+
+log = logging.getLogger("tq.contrib.under_celery.queues")  # logging configurations use this name
+
+
+@attrs.frozen
+class Declared:
+    """
+    Attributes:
+        is_passing: it vanishes with its consumer, or soon after.
+        has_one_consumer: likewise if it is bound to an exchange that sends to all: each consumer has one of its own.
+        ttl: seconds that a message may wait there.
+    """
+
+    is_passing: bool = False
+    has_one_consumer: bool = False
+    ttl: float | None = None
+
+    def limited(self, task: TaskSpec) -> TaskSpec:
+        """One with an ETA does not wait in its queue, as Celery has it, but in a worker."""
+        if self.ttl is None or task.not_before is not None:
+            return task
+        return attrs.evolve(task, expires_in=min(self.ttl, task.expires_in or self.ttl))
+
+
+def declared(name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Mapping[str, Any]) -> Declared:
+    is_gone_soon = arguments.get("x-expires", GONE_SOON_MS + 1) <= GONE_SOON_MS
+    is_passing = is_gone_soon or ((exclusive or auto_delete) and not durable)
+    for argument in ELSEWHERE.keys() & arguments.keys() if not is_passing else ():
+        log.warning("tq does not obey %s of queue %s: %s", argument, name, ELSEWHERE[argument])
+    ttl_ms = arguments.get("x-message-ttl")
+    return Declared(is_passing, exclusive or auto_delete, None if ttl_ms is None else max(ttl_ms, 1) / 1000)
+
+
+LASTING: Final = Declared()
+PASSING: Final = Declared(is_passing=True, has_one_consumer=True)
+DECLARED: Final[dict[str, Declared]] = {}
+"""By queue: what this process has declared, whatever connection it did so by."""

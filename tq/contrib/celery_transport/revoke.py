@@ -1,0 +1,82 @@
+"""Applies Celery's ``revoke`` in the brokers, because workers forget revoked IDs when they restart.
+
+An ID that the brokers do not know may belong to a task that is still in an outbox. A cancelled placeholder then takes
+that ID. The brokers reject the row when it arrives, whichever version the relay has, so there is no moment in which the
+task could start.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kombu.serialization import loads
+
+from tq import limits
+from tq.client.operations.outbox import keeping_in
+from tq.client.sync_client import Client
+from tq.contrib.celery_transport.messages import RUN_BITS, id_of, text_of
+from tq.contrib.celery_transport.queues import DECLARED
+from tq.contrib.celery_transport.worker_hooks import ENDLESS
+from tq.contrib.outbox.conflicts import REVOKED_TYPE
+from tq.errors import Conflict, NotFound, PermissionDenied, QueueFull
+
+_RUN_DIGITS: Final = RUN_BITS // 4
+_PLACEHOLDER_S: Final = 60.0
+"""A placeholder expires after this time if the process dies before it has cancelled it."""
+
+log = logging.getLogger("tq.contrib.under_celery.revoking")  # logging configurations use this name
+
+
+def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) -> None:
+    """If ``message`` is a revoke command, cancel the tasks that it names. Running tasks may finish."""
+    if not exchange.endswith(".pidbox"):
+        return
+    kind = message["content-type"]  # This process created the message, so its serializer is trusted.
+    body = text_of(message["body"], message["properties"].get("body_encoding"))
+    command = loads(body, kind, message["content-encoding"], accept=[kind])
+    if command.get("method") == "revoke":
+        named = command["arguments"].get("task_id")
+        for id in [named] if isinstance(named, str) else named or ():
+            _revoke(client, id)
+
+
+def _revoke(client: Client, id: str) -> None:
+    first = id_of(id)
+    if first is None:
+        return
+    runs = client.cancel_many([first, *_later_runs(client, first)], grace=ENDLESS)
+    if all(isinstance(run.error, NotFound) and not run.error.detail.get("purged") for run in runs):
+        _submit_placeholder(client, first)
+        client.cancel_many([first], grace=ENDLESS)
+
+
+def _later_runs(client: Client, first: uuid.UUID) -> list[str | uuid.UUID]:
+    """Return the IDs of the task's retries that may be unfinished."""
+    try:
+        return [run.id for run in client.list_all(id_prefix=str(first)[:-_RUN_DIGITS], state="live")]
+    except PermissionDenied:  # The API keys of workers and producers cannot list tasks.
+        return [run for number in range(1, limits.BATCH_TASKS_MAX) if (run := id_of(str(first), number)) is not None]
+
+
+def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
+    """Use the first queue that accepts the placeholder, because an API key may be restricted to some queues."""
+    from celery import current_app
+
+    declared = [name for name, queue in list(DECLARED.items()) if not queue.is_passing]
+    for queue in dict.fromkeys([*declared, current_app.conf.task_default_queue, REVOKED_TYPE]):
+        try:
+            with keeping_in(None):
+                client.submit(REVOKED_TYPE, id=id, queue=queue, expires_in=_PLACEHOLDER_S)
+        except Conflict:  # The task has just arrived, and the caller cancels it.
+            pass
+        except (PermissionDenied, QueueFull):
+            continue
+        return
+    log.warning(
+        "tq: cannot record that task %s is revoked: the brokers do not know it, and this API key cannot submit a "
+        "placeholder. If the task is still in an outbox, revoke it again after the relay has delivered it.",
+        id,
+    )

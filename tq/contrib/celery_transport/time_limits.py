@@ -1,0 +1,70 @@
+"""Celery's time limits where its pool is not: an exception in the task at the soft one,
+the end of its process at the hard one."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from celery.exceptions import SoftTimeLimitExceeded
+
+from tq.observability.log_bridge.failure_guard import interrupt
+
+
+class TimeLimits:
+    """``with`` it, round a task in the main thread.
+
+    Args:
+        soft, hard: seconds; None: no limit.
+        end: ends this process. Called in another thread.
+    """
+
+    def __init__(self, soft: float | None, hard: float | None, end: Callable[[TimeLimits], None]) -> None:
+        self._soft = soft
+        self._hard = hard
+        self._end = end
+        self._is_over = threading.Event()
+        self._last_word = threading.Lock()  # either the task has ended, or this process does
+        self._pause_s: float | None = None
+        self._resumed = threading.Event()
+        self._before: Any = None
+
+    def __enter__(self) -> None:
+        if self._soft or self._hard:
+            self._before = signal.signal(signal.SIGUSR1, self._interrupt)  # as in Celery's pool
+            threading.Thread(target=self._watch, daemon=True).start()
+
+    def __exit__(self, *error: object) -> None:
+        self._is_over.set()
+        self._last_word.acquire()
+        if self._soft or self._hard:
+            signal.signal(signal.SIGUSR1, self._before)
+
+    @contextmanager
+    def task_paused(self, seconds_max: float) -> Iterator[None]:
+        """Keep the task from making progress during the block. The pause is limited, because it may hold a lock."""
+        self._pause_s = seconds_max
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+        try:
+            yield
+        finally:
+            self._resumed.set()
+
+    def _watch(self) -> None:
+        waited = 0.0
+        if self._soft and not (self._hard and self._hard <= self._soft):
+            if self._is_over.wait(self._soft):
+                return
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+            waited = self._soft
+        if self._hard and not self._is_over.wait(self._hard - waited) and self._last_word.acquire(blocking=False):
+            self._end(self)
+
+    def _interrupt(self, _number: int, _frame: object) -> None:
+        if self._pause_s is not None:
+            self._resumed.wait(self._pause_s)
+        elif not self._is_over.is_set():
+            interrupt(SoftTimeLimitExceeded())

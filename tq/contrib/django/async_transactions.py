@@ -1,0 +1,119 @@
+"""Gives coroutines access to the transaction of the synchronous code that called them.
+
+A Django connection belongs to one thread and is hidden from coroutines, even those on the same thread. A coroutine can
+still be inside a transaction, because synchronous code can open one and then call ``async_to_sync`` or ``asyncio.run``.
+This module tracks each thread's connections, so a submission can detect such a transaction without waiting for another
+thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
+from typing import Any, Final
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import attrs
+from asgiref.sync import AsyncToSync
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from tq.client.operations.outbox import can_await
+from tq.errors import InvalidState
+
+BUSY_S_MAX: Final = 30.0
+"""How long a blocking call waits for the transaction's thread, which may itself be waiting for the blocked loop."""
+
+_CONNECTIONS: Final[WeakKeyDictionary[threading.Thread, WeakValueDictionary[str, Any]]] = WeakKeyDictionary()
+
+
+@attrs.frozen
+class Reachable:
+    """A Django connection and the way to use it from the current context.
+
+    Attributes:
+        executor: runs functions in the thread that owns the connection, if that is another thread.
+        is_hidden: the connection belongs to this thread, where Django forbids queries while an event loop is running.
+    """
+
+    connection: Any
+    executor: Executor | None = None
+    is_hidden: bool = False
+
+    def run(self, action: Callable[[], None]) -> Awaitable[None] | None:
+        """Call ``action``, which uses the connection. Returns an awaitable only if the submission can await it."""
+        if self.executor is not None and can_await() and _has_event_loop():
+            return asyncio.wrap_future(self.executor.submit(action))
+        self.run_blocking(action)
+        return None
+
+    def run_blocking(self, action: Callable[[], None]) -> None:
+        if self.executor is not None:
+            _run_in(self.executor, action)
+        elif self.is_hidden:
+            # The owning thread waits here, so the helper thread has exclusive use of the connection.
+            self.connection.inc_thread_sharing()
+            try:
+                with ThreadPoolExecutor(1) as helper:
+                    helper.submit(action).result()
+            finally:
+                self.connection.dec_thread_sharing()
+        else:
+            action()
+
+
+def track_connections() -> None:
+    """Start recording which thread owns each connection."""
+    connection_created.connect(_record)
+    for connection in connections.all(initialized_only=True):
+        _record(connection)
+
+
+def reachable_connections(alias: str) -> list[Reachable]:
+    """Return the connections to ``alias`` whose transactions enclose the caller, innermost first."""
+    found = [Reachable(connections[alias])]
+    this_thread = threading.current_thread()
+    if _has_event_loop() and (hidden := _connection_of(this_thread, alias)) is not None:
+        found.append(Reachable(hidden, is_hidden=True))
+    # asgiref has no public way to find the thread that is waiting in async_to_sync. Once that call has returned, the
+    # executor is "broken", and a transaction of its thread has nothing to do with a coroutine that is still running.
+    executor = getattr(AsyncToSync.executors, "current", None)
+    if executor is not None and not executor._broken and executor._work_thread is not this_thread:
+        waiting = _connection_of(executor._work_thread, alias)
+        if waiting is not None:
+            found.append(Reachable(waiting, executor))
+    return found
+
+
+def _record(connection: Any, **_: Any) -> None:
+    # Connections that a coroutine opens, and extra ones outside of ``connections``, do not belong to the thread.
+    if not _has_event_loop() and any(connection is known for known in connections.all(initialized_only=True)):
+        _CONNECTIONS.setdefault(threading.current_thread(), WeakValueDictionary())[connection.alias] = connection
+
+
+def _connection_of(thread: threading.Thread, alias: str) -> Any:
+    known = _CONNECTIONS.get(thread)
+    return None if known is None else known.get(alias)
+
+
+def _has_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _run_in(executor: Executor, action: Callable[[], None]) -> None:
+    future = executor.submit(action)
+    try:
+        future.exception(BUSY_S_MAX)
+    except TimeoutError:
+        if future.cancel():
+            raise InvalidState(
+                f"cannot write to the outbox: the thread that holds the transaction was busy for {BUSY_S_MAX:g} s. "
+                "In a coroutine, use `await task.asubmit(...)` or wrap the call in `sync_to_async`."
+            ) from None
+    future.result()

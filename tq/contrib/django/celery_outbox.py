@@ -1,0 +1,56 @@
+"""Makes Celery's ``delay_on_commit`` and ``apply_async_on_commit`` write to the outbox.
+
+Celery implements both with ``transaction.on_commit``, which publishes after the commit and loses the task if no broker
+is reachable then. It has no hook for this, so the two methods of ``DjangoTask`` are wrapped.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Final
+
+from django.conf import settings
+
+from tq.client.operations.outbox import keeping_in
+from tq.contrib.django.transaction_hooks import outbox_of
+
+_IMMEDIATE: Final = {"delay_on_commit": "delay", "apply_async_on_commit": "apply_async"}
+
+
+def patch_celery() -> None:
+    """Wrap the methods if the project uses Celery or the outbox. Calling this again has no effect."""
+    if "celery" not in sys.modules and getattr(settings, "TQ_OUTBOX", None) is None:
+        return
+    try:
+        from celery.contrib.django.task import DjangoTask
+    except ImportError:  # Celery is not installed, or is older than 5.4 and does not have these methods.
+        return
+    for name, immediate in _IMMEDIATE.items():
+        original = getattr(DjangoTask, name)
+        if not hasattr(original, "uses_tq_outbox"):
+            setattr(DjangoTask, name, _through_outbox(original, immediate))
+
+
+def _through_outbox(original: Callable[..., None], immediate: str) -> Callable[..., None]:
+    @wraps(original)
+    def on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
+        outbox = outbox_of(None)
+        if outbox is None or not _publishes_to_tq(task, kwargs if immediate == "apply_async" else {}):
+            original(task, *args, **kwargs)
+            return
+        with keeping_in(outbox):
+            getattr(task, immediate)(*args, **kwargs)
+
+    vars(on_commit)["uses_tq_outbox"] = True
+    return on_commit
+
+
+def _publishes_to_tq(task: Any, options: dict[str, Any]) -> bool:
+    """Return False for eager tasks and other brokers, which must still wait for the commit."""
+    if task.app.conf.task_always_eager:
+        return False
+    producer = options.get("producer")
+    connection = options.get("connection") or (producer.connection if producer else task.app.connection_for_write())
+    return getattr(connection.get_transport_cls(), "driver_type", None) == "tq"

@@ -1,0 +1,93 @@
+"""Submission of tasks when a Django transaction commits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Generic, ParamSpec
+
+from django.db import DEFAULT_DB_ALIAS, transaction
+
+from tq.app.task import BoundTask
+from tq.client.operations.outbox import keeping_in, outbox_here
+from tq.contrib.django.outbox import TransactionOutbox, outbox_of_transaction
+
+P = ParamSpec("P")
+
+
+class OnCommit(Generic[P]):
+    """A task whose submissions wait for the current transaction to commit. ``on_commit`` creates it."""
+
+    def __init__(self, task: BoundTask[P, Any], using: str | None, *, robust: bool) -> None:
+        self._task = task
+        self._using = using
+        self._robust = robust
+
+    def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Submit the task with these arguments when the transaction commits, or now if there is no transaction.
+
+        A rollback discards the submission. The arguments are serialized immediately, so later changes to them have no
+        effect, and an invalid argument raises while the transaction can still roll back.
+
+        The task is lost if the submission fails after the commit, or if the process dies first. To prevent that, enable
+        the transactional outbox with the ``TQ_OUTBOX`` setting, which commits the task with your data.
+
+        Raises:
+            InvalidRequest: An argument is invalid or cannot be serialized.
+        """
+        spec = self._task.spec(*args, **kwargs)
+        app = self._task.app
+
+        after_commit(lambda: app.client.submit_spec(spec), self._using, robust=self._robust)
+
+
+def on_commit(task: BoundTask[P, Any], using: str | None = None, *, robust: bool = True) -> OnCommit[P]:
+    """Wrap a task so that it is submitted only if the current database transaction commits.
+
+    Args:
+        task: The task, optionally with options, as in ``send_mail.options(delay=60)``.
+        using: The database alias. Defaults to ``"default"``.
+        robust: If true (the default), Django logs a failed submission and still runs the other commit hooks. If false,
+            the error is raised and the remaining hooks are skipped. Outside a transaction, the error is always raised.
+
+    Returns:
+        An object whose ``submit`` method takes the task's arguments and returns None.
+
+    Raises:
+        TypeError: ``task`` is not a tq task. For a plain function, use Django's ``transaction.on_commit``.
+
+    Example:
+        ```python
+        with transaction.atomic():
+            order = Order.objects.create()
+            on_commit(send_receipt).submit(order.id)
+        ```
+    """
+    if not isinstance(task, BoundTask):
+        raise TypeError(
+            f"on_commit() takes a task, not {task!r}: write on_commit(task).submit(...), or use Django's "
+            "transaction.on_commit for a function"
+        )
+    return OnCommit(task, using, robust=robust)
+
+
+def after_commit(submit: Callable[[], Any], using: str | None = None, *, robust: bool = True) -> None:
+    """Call ``submit`` so that its task exists only if the transaction of ``using`` commits.
+
+    If the transaction has an outbox, ``submit`` runs now and writes a row. Without a transaction it also runs now, and
+    its errors are raised because no other commit hook depends on it.
+    """
+    outbox = outbox_of(using)
+    if outbox is not None:
+        with keeping_in(outbox):
+            submit()
+        return
+    has_others = transaction.get_connection(using).in_atomic_block
+    transaction.on_commit(submit, using=using, robust=robust and has_others)
+
+
+def outbox_of(using: str | None) -> TransactionOutbox | None:
+    """Return the active outbox in the database ``using``, from an ``outbox()`` block or from ``TQ_OUTBOX``."""
+    for outbox in (outbox_here(), outbox_of_transaction()):
+        if isinstance(outbox, TransactionOutbox) and outbox.alias == (using or DEFAULT_DB_ALIAS):
+            return outbox
+    return None

@@ -1,0 +1,154 @@
+"""The operations of ``tq outbox`` and ``manage.py tq_outbox``: show the status, retry or drop rows, and run a relay."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Mapping
+from queue import SimpleQueue
+from typing import Final
+
+import attrs
+
+from tq.contrib.outbox.database import Database, Waiting, using, waiting
+from tq.contrib.outbox.destinations import split_type
+from tq.contrib.outbox.redact_urls import quoted
+from tq.contrib.outbox.relay import Relay, log
+from tq.contrib.outbox.rows import printable
+from tq.errors import ConfigError, NotFound
+from tq.observability import log_setup
+from tq.system import RealClock
+
+SHOWN_MAX: Final = 100
+"""The most rejected rows that a report lists."""
+CHANGED_MAX: Final = 1_000
+"""The most rows that one transaction retries or drops, which keeps it well within the statement timeout."""
+ALL: Final = 0
+"""Selects all rejected rows. Row numbers start at 1."""
+
+
+@attrs.frozen
+class Refused:
+    row: int
+    task: str
+    type: str
+    queue: str
+    created_at: float
+    error: str
+
+
+@attrs.frozen
+class Report:
+    """The status of an outbox.
+
+    Attributes:
+        waiting: the number of rows that wait to be sent. The oldest has waited for ``oldest`` seconds.
+        refused: the number of rejected rows. ``rows`` lists the first of them.
+        relay: the relay that is sending, if any.
+    """
+
+    waiting: int
+    oldest: float
+    refused: int
+    rows: list[Refused]
+    relay: str | None
+
+    def text(self) -> str:
+        by = f", sent by {self.relay}" if self.relay else ""
+        lines = [f"{Waiting(self.waiting, self.oldest)}{by}; {self.refused:,} refused"]
+        lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
+        if self.rows:
+            lines.append("--retry ROW sends it again, --drop ROW removes it")
+        return "\n".join(lines)
+
+
+def row(option: str, text: str | None) -> int | None:
+    """Parse the value of ``--retry`` or ``--drop``, if it was given. Raises ConfigError if it is invalid."""
+    if text is None:
+        return None
+    if text == "all":
+        return ALL
+    if not re.fullmatch(r"0*[1-9][0-9]{0,17}", text.strip()):
+        raise ConfigError(f"invalid {option} {quoted(text)}: use a row number from `--status`, or `all`")
+    return int(text)
+
+
+def check_options(actions: Mapping[str, bool], log_level: str, log_format: str) -> None:
+    """Raise ConfigError if more than one of ``actions`` was chosen, or a log option is invalid."""
+    chosen = [option for option, is_chosen in actions.items() if is_chosen]
+    if len(chosen) > 1:
+        raise ConfigError(f"{' and '.join(chosen)} cannot be combined. Run the command once for each")
+    for option, value, choices in (
+        ("--log-level", log_level, log_setup.LEVELS),
+        ("--log-format", log_format, log_setup.FORMATS),
+    ):
+        if value not in choices:
+            raise ConfigError(f"invalid {option} {quoted(value)}: use one of {', '.join(choices)}")
+
+
+def report(database: Database) -> Report:
+    """Read the status. Raises ConfigError if the database is unavailable or has no outbox tables."""
+    with using(database), database.reading():
+        found = waiting(database)
+        ((refused,),) = database.run("SELECT COUNT(*) FROM tq_outbox WHERE error IS NOT NULL")
+        rows = database.run(
+            "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
+            f"ORDER BY seq LIMIT {SHOWN_MAX}"
+        )
+        holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
+    listed = [
+        Refused(
+            seq,
+            printable(task),
+            printable(split_type(str(kind))[0]),
+            printable(queue),
+            _seconds(created_ms),
+            printable(error),
+        )
+        for seq, task, kind, queue, created_ms, error in rows
+    ]
+    return Report(found.count, found.oldest, refused, listed, printable(holders[0][0]) if holders else None)
+
+
+def _seconds(created_ms: object) -> float:
+    return created_ms / 1000 if isinstance(created_ms, int) else 0.0  # The row may be corrupt.
+
+
+def retry(database: Database, row: int) -> int:
+    """Queue one rejected row, or ``ALL``, for sending and return the count. Raises NotFound or ConfigError."""
+    return _change(database, "UPDATE tq_outbox SET error = NULL, sent_ms = NULL", row)
+
+
+def drop(database: Database, row: int) -> int:
+    """Delete one rejected row, or ``ALL``, and return the count. Raises NotFound or ConfigError."""
+    return _change(database, "DELETE FROM tq_outbox", row)
+
+
+def _change(database: Database, sql: str, row: int) -> int:
+    count = 0
+    which = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
+    remaining = which
+    with using(database):
+        while True:
+            with database.transaction():
+                found = database.run(f"SELECT seq FROM tq_outbox WHERE {remaining} ORDER BY seq LIMIT {CHANGED_MAX}")
+                if not found:
+                    break
+                database.run(f"{sql} WHERE {which} AND seq IN ({', '.join(str(seq) for (seq,) in found)})")
+            count += len(found)
+            remaining = f"{which} AND seq > {found[-1][0]}"  # A relay may already have rejected a retried row again.
+    if row != ALL and not count:
+        raise NotFound(f"row {row} does not exist or was not rejected. `--status` lists the rejected rows")
+    return count
+
+
+def serve(relay: Relay, log_level: str, log_format: str) -> None:
+    """Run a relay until SIGTERM or Ctrl-C."""
+    log_setup.configure(log_level, log_format)
+    log.setLevel(log_setup.LEVELS[log_level])
+    signals: SimpleQueue[int] = SimpleQueue()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda received, _frame: signals.put(received))
+    # Python runs signal handlers only in the main thread, so that thread must never block in a database driver.
+    with relay:
+        signals.get()

@@ -1,0 +1,108 @@
+"""The lease that lets one relay send at a time.
+
+Row 1 of ``tq_outbox_relay`` is the lease. Relays for different clusters share it, because any of them may deliver a row
+that names no cluster, and two of them must not do so concurrently. A busy holder skips the rows of other clusters, so
+a relay whose rows are being skipped writes its name into row 2. The holder then hands over between two batches.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq.contrib.outbox.database import Database
+from tq.system import RealClock
+
+LEASE_MS: Final = 10_000
+IDLE_MS: Final = 1_000
+"""How long a relay keeps the lease after its last row, so that the other relays do not compete for the next one."""
+TURN_MS: Final = 2_000
+"""How long a row waits before a relay requests the lease for it, and how long a holder may ignore such a request."""
+
+
+class Lease:
+    """One relay's view of the lease. The caller opens the transactions.
+
+    Attributes:
+        is_held: whether the last transaction obtained the lease.
+        is_requested: whether this relay is waiting for a handover.
+    """
+
+    def __init__(self, database: Database, name: str) -> None:
+        self._run = database.run
+        self._name = name
+        self._clock = RealClock()
+        self._acquired_ms = 0
+        self.is_held = False
+        self.is_requested = False
+
+    def is_available(self) -> bool:
+        """Check, without writing, that no other relay holds the lease."""
+        now_ms = self._clock.wall_ms()
+        query = "SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder <> ? AND until_ms BETWEEN ? AND ?"
+        if self._run(query, self._name, now_ms, now_ms + 2 * LEASE_MS):
+            self.is_held = False
+            return False
+        return True
+
+    def is_uninterrupted(self) -> bool:
+        """Return whether this relay is still the last one that took the lease, even if it has expired."""
+        return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder = ?", self._name))
+
+    def acquire(self) -> bool:
+        """Take or renew the lease, or hand it over if another relay's turn has come. Return whether it is held."""
+        now_ms, was_held = self._clock.wall_ms(), self.is_held
+        self._run(
+            "UPDATE tq_outbox_relay SET holder = ?, until_ms = ? "
+            "WHERE id = 1 AND (holder = ? OR until_ms < ? OR until_ms > ?)",
+            self._name, now_ms + LEASE_MS, self._name, now_ms, now_ms + 2 * LEASE_MS,
+        )  # fmt: skip
+        names = dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
+        if 1 not in names:
+            self._insert(1, now_ms + LEASE_MS)
+        self.is_held = names.get(1, self._name) == self._name
+        if not self.is_held:
+            return False
+        if not was_held:
+            self._acquired_ms = self._clock.monotonic_ms()
+        self.is_requested = False
+        if names.get(2) == self._name:
+            self._withdraw()
+        elif 2 in names and self._clock.monotonic_ms() - self._acquired_ms >= TURN_MS:
+            # The lease is short, because the relay that requested it may have died.
+            self._run("UPDATE tq_outbox_relay SET holder = ?, until_ms = ? WHERE id = 1", names[2], now_ms + IDLE_MS)
+            self._run("DELETE FROM tq_outbox_relay WHERE id = 2")
+            self.is_held = False
+        return self.is_held
+
+    def has_request(self) -> bool:
+        """Check, without writing, whether any relay is waiting for a handover."""
+        return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
+
+    def request(self) -> None:
+        """Ask the holder for the lease, unless another relay has asked first."""
+        self._run("UPDATE tq_outbox_relay SET holder = holder WHERE id = 1")  # The row lock serializes requests.
+        if not self.has_request():
+            self._insert(2, 0)
+            self.is_requested = True
+
+    def shorten(self) -> None:
+        """Let the lease expire soon, because this relay has no more rows."""
+        self._hold_until(self._clock.wall_ms() + IDLE_MS)
+
+    def release(self) -> None:
+        self._hold_until(0)
+        if self.is_requested:
+            self._withdraw()
+
+    def forget(self) -> None:
+        """Give up the lease and any request without using the database."""
+        self.is_held = self.is_requested = False
+
+    def _withdraw(self) -> None:
+        self._run("DELETE FROM tq_outbox_relay WHERE id = 2 AND holder = ?", self._name)
+
+    def _hold_until(self, until_ms: int) -> None:
+        self._run("UPDATE tq_outbox_relay SET until_ms = ? WHERE id = 1 AND holder = ?", until_ms, self._name)
+
+    def _insert(self, row: int, until_ms: int) -> None:
+        self._run("INSERT INTO tq_outbox_relay (id, holder, until_ms) VALUES (?, ?, ?)", row, self._name, until_ms)

@@ -1,0 +1,194 @@
+"""Writes submissions as rows of the application's open database transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final
+
+import attrs
+
+from tq.client.operations.outbox import Kept, Outbox, keeping_in
+from tq.contrib.outbox.destinations import join_type
+from tq.errors import InvalidRequest
+from tq.system import RealClock
+
+COLUMNS: Final = ("task", "type", "queue", "created_ms", "data")
+Rows = list[tuple[Any, ...]]
+
+
+def outbox(connection: Any) -> AbstractContextManager[None]:
+    """Write the tasks submitted in the block to the transaction of ``connection`` instead of sending them.
+
+    The block covers single tasks, batches and workflows that this thread or coroutine submits through any app or
+    client. A relay delivers them after the commit. A rollback discards them. The brokers do not know a task until it is
+    delivered, so you cannot read it or wait for it before then.
+
+    Args:
+        connection: a sqlite3, psycopg, psycopg2 or Django connection, or a SQLAlchemy ``Session``, ``Connection``,
+            ``AsyncSession`` or ``AsyncConnection``. With an asynchronous one, use ``await task.asubmit(...)``.
+
+    Raises:
+        InvalidRequest: ``connection`` is none of these, is closed, or is a session with several databases and no
+            default.
+    """
+    return keeping_in(_outbox_for(connection))
+
+
+@attrs.frozen
+class TableOutbox:
+    """An outbox that inserts rows into ``tq_outbox`` by calling ``insert_rows``."""
+
+    insert_rows: Callable[[Rows], Awaitable[None] | None]
+
+    def write(self, kept: list[Kept]) -> Awaitable[None] | None:
+        return self.insert_rows(rows_of(kept))
+
+
+def rows_of(kept: list[Kept]) -> Rows:
+    """Return the values of ``COLUMNS`` for each request."""
+    now_ms = RealClock().wall_ms()
+    return [(one.id, join_type(one.type, one.destination), one.queue, now_ms, one.data) for one in kept]
+
+
+def insert(placeholders: Sequence[str]) -> str:
+    return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(placeholders)})"
+
+
+_QMARK: Final = insert(["?"] * len(COLUMNS))
+_FORMAT: Final = insert(["%s"] * len(COLUMNS))
+_NUMBERED: Final = insert([f"${number + 1}" for number in range(len(COLUMNS))])
+_NAMED: Final = insert([f":{name}" for name in COLUMNS])
+
+
+def _outbox_for(connection: Any) -> Outbox:
+    if isinstance(connection, sqlite3.Connection):
+        try:
+            _ = connection.total_changes
+        except sqlite3.ProgrammingError as error:  # sqlite3 has no attribute that reports a closed connection.
+            raise _invalid(connection, str(error)) from error
+        return TableOutbox(partial(_insert_with_sqlite3, connection))
+    if _is_instance(connection, "psycopg.Connection", "psycopg2.extensions.connection"):
+        return TableOutbox(partial(insert_with_cursor, _open(connection)))
+    if _is_instance(connection, "psycopg.AsyncConnection"):
+        return TableOutbox(partial(_insert_with_async_cursor, _open(connection)))
+    if _is_instance(connection, "sqlalchemy.engine.Connection"):
+        return _sqlalchemy_outbox(_open(connection), {})
+    if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
+        return _sqlalchemy_outbox(connection, {})
+    if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.ext.asyncio.AsyncSession"):
+        return _sqlalchemy_outbox(connection, _bind_options(connection))
+    if _is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
+        return _sqlalchemy_outbox(connection(), _bind_options(connection()), _session_finder(connection))
+    if _is_instance(
+        connection, "django.db.backends.base.base.BaseDatabaseWrapper", "django.utils.connection.ConnectionProxy"
+    ) and hasattr(connection, "in_atomic_block"):
+        from tq.contrib.django.outbox import outbox_of_connection
+
+        return outbox_of_connection(connection)
+    raise _invalid(
+        connection,
+        "it must be a connection of sqlite3, psycopg or Django, or a SQLAlchemy session or connection. Pass the object "
+        "that holds your transaction, not a URL, engine, pool, session factory or cursor.",
+    )
+
+
+def _is_instance(value: object, *class_paths: str) -> bool:
+    """Check ``value`` against classes of optional libraries without importing them."""
+    paths = (path.rpartition(".") for path in class_paths)
+    return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
+
+
+def _open(connection: Any) -> Any:
+    if connection.closed:
+        raise _invalid(connection, "it is closed. Pass the open connection that holds your transaction.")
+    return connection
+
+
+def _invalid(connection: object, reason: str) -> InvalidRequest:
+    # The message shows only the type, because a URL or the repr of a connection can contain a password.
+    given = f"the class {connection.__name__}" if isinstance(connection, type) else f"this {type(connection).__name__}"
+    return InvalidRequest(f"cannot use {given} as the connection of outbox(): {reason}", detail={"field": "connection"})
+
+
+def _bind_options(session: Any) -> dict[str, Any]:
+    """Return the arguments of ``execute`` that choose the database for a session without a default one."""
+    from sqlalchemy import text
+    from sqlalchemy.exc import UnboundExecutionError
+
+    blocking = getattr(session, "sync_session", session)
+    try:
+        blocking.get_bind(mapper=None, clause=text(_NAMED))
+    except UnboundExecutionError as error:
+        # The mapping is public since SQLAlchemy 2.1.
+        binds = set((blocking.binds if hasattr(blocking, "binds") else blocking._Session__binds).values())
+        if len(binds) != 1:
+            raise _invalid(
+                session,
+                f"it is bound to {len(binds)} databases and has no default. Pass the connection of the database that "
+                'has the outbox, such as `session.connection(bind_arguments={"mapper": Order})`.',
+            ) from error
+        return {"bind_arguments": {"bind": binds.pop()}}
+    return {}
+
+
+def _insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
+    connection.executemany(_QMARK, rows)
+
+
+def insert_with_cursor(connection: Any, rows: Rows) -> None:
+    """Insert through a psycopg, psycopg2 or Django connection."""
+    with connection.cursor() as cursor:
+        cursor.executemany(_statement_for(cursor), rows)
+
+
+async def _insert_with_async_cursor(connection: Any, rows: Rows) -> None:
+    async with connection.cursor() as cursor:
+        await cursor.executemany(_statement_for(cursor), rows)
+
+
+def _statement_for(cursor: Any) -> str:
+    return _NUMBERED if _is_instance(cursor, "psycopg.RawCursor", "psycopg.AsyncRawCursor") else _FORMAT
+
+
+def _session_finder(scoped: Any) -> Callable[[], Any]:
+    """Return a function that finds the session of a scoped session in which a submission belongs.
+
+    A coroutine or thread that inherits the block can have a scope without a session. No code would commit a new one
+    there, so it uses the session of the scope that opened the block.
+    """
+    scope = getattr(scoped.registry, "scopefunc", threading.get_ident)
+    opening_scope, opening_session = scope(), scoped()
+
+    def find() -> Any:
+        nonlocal opening_session
+        if scope() == opening_scope:
+            opening_session = scoped()  # `remove()` replaces the session.
+        return scoped() if scoped.registry.has() else opening_session
+
+    return find
+
+
+def _sqlalchemy_outbox(connection: Any, options: dict[str, Any], find: Callable[[], Any] | None = None) -> TableOutbox:
+    """Insert through ``connection``, or through the session of the same kind that ``find`` returns."""
+    from sqlalchemy import text
+
+    lock = asyncio.Lock()  # A session does not support concurrent calls, which `gather` of `asubmit` would make.
+
+    def execute(rows: Rows) -> Any:
+        values = [dict(zip(COLUMNS, row, strict=True)) for row in rows]
+        return (connection if find is None else find()).execute(text(_NAMED), values, **options)
+
+    def insert_blocking(rows: Rows) -> None:
+        execute(rows)
+
+    async def insert_awaited(rows: Rows) -> None:
+        async with lock:
+            await execute(rows)
+
+    return TableOutbox(insert_awaited if hasattr(connection, "run_sync") else insert_blocking)

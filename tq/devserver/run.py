@@ -1,0 +1,214 @@
+"""The main loop of ``tq dev``: brokers and a worker as children of this process,
+started in this order, stopped in the other.
+
+A Ctrl-C in the terminal reaches this process alone, which lets the worker give back what it holds before the brokers
+go. If the worker or the only broker ends by itself, all of it is stopped, and this fails; of several brokers the others
+go on, and it can be started again (``brokers.py``). Nothing outlives it: ``parent_watch.py`` sees to that, and a
+temporary data folder is removed.
+"""
+
+from __future__ import annotations
+
+import signal
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import attrs
+import trio
+
+from tq import limits
+from tq.devserver import control_socket
+from tq.devserver.brokers import HOST, Brokers, Places, Ports, choose_places
+from tq.devserver.parent_watch import TEMPORARY
+from tq.devserver.subprocesses import FAILED, Child, Say
+from tq.errors import ConfigError
+
+__all__ = ["Helpers", "Places", "Plan", "main", "order"]
+
+DONE: Final = 0
+INTERRUPTED: Final = 130
+DRAIN_S: Final = 5.0  # for what the worker runs when it is stopped
+SAMPLES: Final = "tq.samples"
+
+
+@attrs.frozen
+class Plan:
+    """What is to be run.
+
+    Attributes:
+        module: MODULE[:NAME] of the handlers.
+        queues: names with commas between; None: those of the app's tasks.
+        listen: ``host:port`` of the broker, or of each with commas between; None: the
+            default ports, or free ones if these are taken.
+        metrics, pages: the same of metrics, and of the web UI.
+        data: folder that is kept; None: a temporary one.
+        reload: start the worker again when a file of its modules changes.
+        nodes: how many brokers, as one cluster.
+    """
+
+    module: str = SAMPLES
+    listen: str | None = None
+    data: Path | None = None
+    concurrency: int = limits.WORKER_CONCURRENCY_DEFAULT
+    queues: str | None = None
+    reload: bool = True
+    log_level: str = "info"
+    nodes: int = 1
+    metrics: str | None = None
+    pages: str | None = None
+    log_format: str = "text"
+
+
+@attrs.frozen
+class Helpers:
+    """What needs more of tq than this room knows.
+
+    configure: write the files of a cluster's nodes into a folder. follow: tell from now on what becomes of tasks, of
+    the brokers at these addresses; returns what ends that.
+    """
+
+    configure: Callable[[Path, Sequence[Places]], None]
+    follow: Callable[[str], Callable[[], None]]
+
+
+def main(plan: Plan, environ: Mapping[str, str], say: Say, helpers: Helpers) -> int:
+    """Run all of it until a signal. The exit code: 0, or that of the child that
+    ended by itself; 130 after a second signal.
+
+    Raises ConfigError: no folder, or no port.
+    """
+    with _folder(plan.data) as folder:
+        return trio.run(serve, plan, folder, environ, say, helpers)
+
+
+def order(listen: str, verb: str, node: str) -> str:
+    """Kill or start a node of the ``tq dev`` with one of these brokers. What was done. Raises ConfigError."""
+    ports = [address.rpartition(":")[2] for address in listen.split(",")]
+    return control_socket.ask(ports, f"{verb} {node}")
+
+
+@contextmanager
+def _folder(data: Path | None) -> Iterator[Path]:
+    if data is not None:
+        yield data.resolve()  # the broker makes it, and says what is wrong with it
+        return
+    try:
+        folder = tempfile.TemporaryDirectory(prefix="tq-dev-")
+    except OSError as error:
+        raise ConfigError(f"no temporary folder can be made ({error.strerror}): name one with --data DIR") from error
+    with folder as name:
+        yield Path(name)
+
+
+@attrs.define
+class End:
+    """Why this comes to its end. by: the child that ended first, without being asked."""
+
+    came: trio.Event = attrs.field(factory=trio.Event)
+    by: Child | None = None
+    is_forced: bool = False
+
+
+async def serve(plan: Plan, folder: Path, environ: Mapping[str, str], say: Say, helpers: Helpers) -> int:
+    """All children, from their start to their end. The exit code."""
+    with Ports() as ports:
+        places = choose_places(plan.listen, plan.nodes, environ, ports, plan.metrics, plan.pages)
+        return await _serve(plan, places, folder, environ, say, helpers)
+
+
+async def _serve(
+    plan: Plan, places: Sequence[Places], folder: Path, environ: Mapping[str, str], say: Say, helpers: Helpers
+) -> int:
+    end = End()
+
+    def ended(child: Child, how: str) -> None:
+        if end.by is None:
+            say("dev", f"the {child.name} {how}; its last lines are above. Everything is stopped")
+            end.by = child
+            end.came.set()
+
+    if plan.nodes > 1:
+        helpers.configure(folder, places)
+    temporary = {} if plan.data is not None else {TEMPORARY: str(folder)}
+    # Three nodes that find each other write more than anybody reads.
+    log_level = "warning" if plan.nodes > 1 and plan.log_level == "info" else plan.log_level
+    brokers = Brokers(places, folder, {**environ, **temporary}, log_level, say, ended)
+    worker = Child("worker", worker_command(plan, places), {**environ, "PYTHONUNBUFFERED": "1"}, ended, say)
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_until_signals, signals, end, worker, brokers)
+            if await brokers.start(nursery, end.came):
+                for line in banner(plan, places, folder, environ):
+                    say("dev", line)
+                if plan.nodes > 1:
+                    port = places[0].listen.rpartition(":")[2]
+                    nursery.start_soon(control_socket.serve, port, partial(brokers.act, nursery), partial(say, "dev"))
+                unfollow = helpers.follow(_addresses(places))
+                await worker.start(nursery)
+                await end.came.wait()
+                await worker.stop()
+                await trio.to_thread.run_sync(unfollow)
+            await brokers.stop()
+            nursery.cancel_scope.cancel()
+    if end.by is not None:
+        return end.by.exit_code
+    if not end.came.is_set():
+        return FAILED
+    return INTERRUPTED if end.is_forced else DONE
+
+
+async def _until_signals(signals: AsyncIterator[int], end: End, worker: Child, brokers: Brokers) -> None:
+    """The first one asks, each further one kills."""
+    async for _signal in signals:
+        if end.came.is_set():
+            end.is_forced = True
+            worker.kill()
+            brokers.kill()
+        end.came.set()
+
+
+# ---- what is run -----------------------------------------------------------------------------------------
+
+
+def _addresses(places: Sequence[Places]) -> str:
+    return ",".join(place.listen for place in places)
+
+
+def worker_command(plan: Plan, places: Sequence[Places]) -> list[str]:
+    command = [
+        "worker", plan.module, "--brokers", _addresses(places), "--concurrency", str(plan.concurrency),
+        "--drain", f"{DRAIN_S:g}", "--log-level", plan.log_level,
+    ]  # fmt: skip
+    if plan.queues is not None:
+        command += ["--queues", plan.queues]
+    if plan.log_format != "text":
+        command += ["--log-format", plan.log_format]
+    return [*command, "--reload"] if plan.reload else command
+
+
+def banner(plan: Plan, places: Sequence[Places], folder: Path, environ: Mapping[str, str]) -> list[str]:
+    """What was started, and what to type next."""
+    again = ", and starts again when its files change" if plan.reload else ""
+    kept = "kept" if plan.data is not None else "removed at the end; --data DIR keeps it"
+    is_cluster = len(places) > 1
+    lines = [f"web UI at http://{place.page}" for place in places[:1] if place.page]
+    lines += [
+        f"{place.name if is_cluster else 'broker'} at {place.listen}, metrics at http://{place.metrics}/metrics"
+        for place in places
+    ]
+    lines += [f"data in {folder} ({kept})", f"worker runs {plan.module}{again}", "in another terminal:"]
+    default = f"{HOST}:{limits.PORT_CLIENT}"
+    if environ.get("TQ_BROKERS", default) != _addresses(places):
+        lines.append(f"  export TQ_BROKERS={_addresses(places)}")
+    is_samples = plan.module.partition(":")[0] == SAMPLES
+    lines.append(
+        "  tq submit --type echo --payload hello --wait" if is_samples else "  tq workers; tq queue-depth --watch"
+    )
+    if is_cluster:
+        lines.append("  tq dev --kill leader; tq cluster-status; tq dev --start all")
+    lines.append(f"Ctrl-C stops {'all of it' if is_cluster else 'both'}")
+    return lines

@@ -1,0 +1,143 @@
+"""How a client or worker comes to its brokers: where they are, over TLS or not, and which key it shows."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import os
+import socket
+import warnings
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import unquote
+
+from tq.auth import api_keys, logins, passwords
+from tq.errors import ConfigError, InvalidRequest
+from tq.protocol.addresses import Address, is_secure, parse, show, users
+from tq.protocol.cluster_pin import ClusterPin
+from tq.util import user_files
+from tq.util.redact import key_in
+
+if TYPE_CHECKING:
+    from tq.net.tls import Tls
+
+Key = str | os.PathLike[str]
+"""An API key, or the file that holds it, which is read again for each connection."""
+Pins = dict[frozenset[Address], ClusterPin]
+"""The pinned cluster for each broker list. Clients that share this dictionary stay with the same cluster."""
+
+
+class Access:
+    """
+    Attributes:
+        addresses: the addresses that were given.
+        pin: the cluster that these addresses led to first.
+        tls: None for plain text.
+    """
+
+    def __init__(
+        self,
+        brokers: str | list[str],
+        *,
+        api_key: Key | None = None,
+        tls: bool | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        insecure: bool = False,
+        pins: Pins | None = None,
+    ) -> None:
+        """See ``ClientBase``. Raises InvalidRequest, ConfigError."""
+        self.addresses = parse(brokers)
+        pin = ClusterPin(_log_replacement)
+        self.pin = pin if pins is None else pins.setdefault(frozenset(self.addresses), pin)
+        self.tls: Tls | None = None
+        self._insecure = insecure
+        self._key = api_key if api_key is not None else _key_of_addresses(brokers) or _key_of_environment()
+        auth = self.auth()  # what is wrong with it is told now
+        if auth is not None and isinstance(self._key, os.PathLike) and Path(self._key).is_fifo():
+            self._key = auth[1]  # of another program, which says it once
+        if isinstance(self._key, os.PathLike) and _is_exposed(self._key):
+            warnings.warn(
+                f"{os.fspath(self._key)}, the file of the API key, can be read by every user of this machine: chmod 600 it",
+                stacklevel=3,
+            )
+        by_address = is_secure(brokers)
+        if tls is not None and by_address not in (None, tls):
+            raise InvalidRequest.of(
+                "tls", tls, "this contradicts the addresses of the brokers; leave out one of the two"
+            )
+        if tls is False and ca_file is not None:
+            raise InvalidRequest.of("ca_file", os.fspath(ca_file), "is for TLS, but tls=False was given")
+        if tls is None:
+            tls = by_address
+        ca_file = ca_file if ca_file is not None else os.environ.get("TQ_CA_FILE") or None
+        if tls or (tls is None and ca_file is not None):
+            from tq.net.tls import Tls  # and with it ssl, which most do without
+
+            self.tls = Tls(None if ca_file is None else os.fspath(ca_file))
+
+    def auth(self) -> list[str] | None:
+        """What HELLO says of us. Raises InvalidRequest, ConfigError."""
+        key = self._key
+        if key is None:
+            return None
+        if isinstance(key, str):
+            return ["key", _checked(key)]
+        try:
+            text = user_files.text(key)
+        except OSError as error:
+            raise ConfigError(f"the file of the API key, {os.fspath(key)}, cannot be read: {error.strerror}") from error
+        except ValueError as error:
+            raise ConfigError(f"the file of the API key, {os.fspath(key)}: {error}") from error
+        try:
+            return ["key", text.strip() if passwords.parse(text) else api_keys.parse_file(text)[0].text]
+        except InvalidRequest as error:
+            raise InvalidRequest(f"{os.fspath(key)}: {error.message}", detail=error.detail) from error
+
+    def check_plain(self, sock: socket.socket, address: Address) -> None:
+        """Before a key is sent in plain text. Raises ConfigError: others could read it."""
+        if not self._insecure and not ipaddress.ip_address(sock.getpeername()[0].partition("%")[0]).is_loopback:
+            raise ConfigError(
+                f"{show(address)} is another machine, and the API key would be sent there in plain text: write "
+                f"tqs://{show(address)}, or set insecure=True (--insecure) if nobody else can listen on the network"
+            )
+
+
+def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
+    logging.getLogger("tq.client").warning(
+        "Switched to cluster %s at %s, because no node of cluster %s can be reached. This is expected after "
+        "`tq restore` or a restart of `tq dev`. Otherwise, check the broker addresses and restart this program.",
+        new.hex(),
+        show(address),
+        old.hex(),
+    )
+
+
+def _is_exposed(file: os.PathLike[str]) -> bool:
+    """Everybody can read it, and that could be changed: not so on the mounts by which Kubernetes hands over secrets."""
+    return bool(os.stat(file).st_mode & 0o007) and not os.statvfs(file).f_flag & os.ST_RDONLY
+
+
+def _checked(key: str) -> str:
+    return key if passwords.parse(key) or logins.parse(key) else api_keys.parse(key).text
+
+
+def _key_of_addresses(brokers: str | list[str]) -> str | None:
+    """Of ``tqs://:KEY@host:port``, as in the configuration of Celery; or ``NAME:SECRET``, which somebody has chosen.
+
+    Raises:
+        InvalidRequest: there are two.
+    """
+    found = set()
+    for who in map(unquote, users(brokers)):
+        secret = who.partition(":")[2]
+        found.add(secret if key_in(secret) else who.removeprefix(":"))
+    if len(found) > 1:
+        raise InvalidRequest("the addresses of the brokers have different API keys", detail={"field": "brokers"})
+    return found.pop() if found else None
+
+
+def _key_of_environment() -> Key | None:
+    if os.environ.get("TQ_API_KEY"):
+        return os.environ["TQ_API_KEY"]
+    file = os.environ.get("TQ_API_KEY_FILE")
+    return Path(file) if file else None

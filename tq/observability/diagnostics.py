@@ -1,0 +1,311 @@
+"""What somebody should look after: one list for the page, HTTP, ``tq doctor``,
+``tq cluster-status`` and the metric ``tq_problems``.
+
+Out of what any client can read: the status of the cluster, the queues, the workers. A retry within its attempts is no
+problem, nor is a queue that is long and gets served. Clients judge by their records, the broker by its own rows, so
+both have the attributes that are named here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+from tq.observability import node_diagnostics
+from tq.observability.node_diagnostics import Problem, Urgency
+from tq.util.shell_quote import command as typed
+from tq.util.time_format import plain
+
+CODES: Final = (
+    "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
+    "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting",
+)  # fmt: skip
+"""Of the metric. ``failing`` is found among groups of failures, for which a broker doesn't search at each scrape."""
+WAITS_LONG_S: Final = 300.0
+"""Tasks that are ready and served, and still wait so long: there are too few workers."""
+URGENT: Final = 100
+"""A task that needs somebody now weighs as much as so many that can wait."""
+MANY: Final = 10
+FAILING: Final = 0.1
+"""MANY tasks that failed alike in LATELY_STEPS, and this share of their queue's attempts, need somebody now."""
+LATELY_STEPS: Final = 3
+"""Of five minutes."""
+SEE_WHY: Final = "see why, then retry or delete them"
+RUN_AGAIN: Final = "find the cause, then run them again or delete them"
+
+
+class Pause(Protocol):
+    @property
+    def by(self) -> str: ...
+    @property
+    def since(self) -> float: ...
+    @property
+    def reason(self) -> str | None: ...
+
+
+class Settings(Protocol):
+    @property
+    def paused(self) -> Pause | None: ...
+    @property
+    def max_length(self) -> int | None: ...
+
+
+class Queue(Protocol):
+    """As ``QueueInfo``."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def dead(self) -> int: ...
+    @property
+    def pending_total(self) -> int: ...
+    @property
+    def length(self) -> int: ...
+    @property
+    def oldest_ready_at(self) -> float | None: ...
+    @property
+    def oldest_ready_age(self) -> float: ...
+    @property
+    def ready_types(self) -> Sequence[str]: ...
+    @property
+    def settings(self) -> Settings: ...
+
+
+class Worker(Protocol):
+    """As ``WorkerInfo``."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def queues(self) -> Sequence[str]: ...
+    @property
+    def types(self) -> Sequence[str]: ...
+    @property
+    def stats(self) -> Mapping[str, Any]: ...
+    @property
+    def more(self) -> Mapping[str, Any]: ...
+
+
+class Failures(Protocol):
+    """As ``FailureGroup``."""
+
+    @property
+    def queue(self) -> str: ...
+    @property
+    def type(self) -> str: ...
+    @property
+    def error(self) -> str: ...
+    @property
+    def place(self) -> str: ...
+    @property
+    def dead(self) -> int: ...
+    @property
+    def first_at(self) -> float | None: ...
+    @property
+    def retrying(self) -> int: ...
+    @property
+    def compensated(self) -> int: ...
+    @property
+    def lately(self) -> Sequence[int]: ...
+
+
+class History(Protocol):
+    """As ``History`` of the client."""
+
+    @property
+    def lately(self) -> Mapping[str, tuple[float, float, float]]: ...
+
+
+def problems_of(
+    status: Mapping[str, Any],
+    queues: Iterable[Queue],
+    workers: Sequence[Worker] | None,
+    failures: Iterable[Failures] | None = None,
+    history: History | None = None,
+) -> list[Problem]:
+    """All there are, the worst first. workers, failures, history: None: they are not known now, as without a leader."""
+    found = [problem for problem in search(status, queues, workers, failures, history) if problem is not None]
+    return sorted(found, key=_place)
+
+
+def _place(problem: Problem) -> tuple[int, int, float]:
+    """First what is wrong with the cluster now; then what hurts most tasks, and of equals what began first; then what
+    hurts none."""
+    is_urgent = problem.urgency == "now"
+    if not problem.count:
+        return 0 if is_urgent else 2, 0, problem.since or 0.0
+    return 1, -problem.count * (URGENT if is_urgent else 1), problem.since or 0.0
+
+
+def search(
+    status: Mapping[str, Any],
+    queues: Iterable[Queue],
+    workers: Sequence[Worker] | None,
+    failures: Iterable[Failures] | None,
+    history: History | None = None,
+) -> Iterator[Problem | None]:
+    """In no order, and None after each queue: there may be thousands, and the caller may have other things to do."""
+    yield from node_diagnostics.problems(status)
+    takers = by_queue(workers or ())
+    alone: list[tuple[Queue, Problem]] = []  # where no worker is connected at all
+    for queue in queues:
+        for problem in of_queue(queue, None if workers is None else takers.get(queue.name, ())):
+            if problem.code == "no_worker" and not workers:
+                alone.append((queue, problem))
+            else:
+                yield problem
+        if failures is None and queue.dead:
+            text = f"{_tasks(queue.dead)} of {queue.name} failed for good"
+            command = typed("tq list --state dead --queue {}", queue.name)
+            yield Problem("dead", "today", text, queue.name, None, SEE_WHY, command, count=queue.dead)
+        yield None
+    if len(alone) == 1:
+        yield alone[0][1]
+    elif alone:
+        yield _without_workers([queue for queue, _problem in alone])
+    for group in failures or ():
+        yield _of_failures(group, None if history is None else history.lately.get(group.queue))
+    yield from _of_workers(workers or ())
+
+
+def _of_failures(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
+    """rates: of its queue: what came, was completed and failed a second. None: it is not busy."""
+    _came, done, failed = rates or (0.0, 0.0, 0.0)
+    share = failed / (done + failed) if failed else None
+    is_failing = sum(group.lately[-LATELY_STEPS:]) >= MANY and (share or 1.0) >= FAILING
+    if not group.dead and not is_failing:
+        return None
+    kind = f"{group.error.rpartition('.')[2]} in {group.place or group.type}"
+    rest = f", and {share:.0%} of the attempts in {group.queue} fail" if is_failing and share else ""
+    urgency: Urgency = "now" if is_failing else "today"
+    if not group.dead:
+        text = f"{_tasks(group.retrying)} failed and will be tried again: {kind}{rest}"
+        return Problem(
+            "failing", urgency, text, group.queue, group.first_at, "see why", "tq failures", {}, group.retrying
+        )
+    found = filter_of_group(group)
+    options = " ".join(f"--{name} {{}}" for name in found)
+    text = f"{_tasks(group.dead)} failed for good: {kind}{rest}"
+    if group.compensated:
+        text += f". {_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
+    if group.compensated == group.dead:
+        command = typed(f"tq list --state dead {options}", *found.values())
+        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN, command, {}, group.dead)
+    command = typed(f"tq retry --state dead {options}", *found.values())
+    return Problem("dead", urgency, text, group.queue, group.first_at, SEE_WHY, command, found, group.dead)
+
+
+def filter_of_group(group: Failures) -> dict[str, str]:
+    """What finds its tasks."""
+    found = {"queue": group.queue, "type": group.type, "error": group.error, "place": group.place}
+    return {name: value for name, value in found.items() if value}
+
+
+# ---- queues and workers ------------------------------------------------------------------------------
+
+
+def limit_advice(facts: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Return advice and a command for a pending task that a limit blocks, or None if no limit blocks it.
+
+    Args:
+        facts: the facts from ``explain``.
+    """
+    limit, queue = facts.get("limit") or {}, facts["queue"]
+    holder = next((typed("tq explain {}", id) for id in limit.get("held_by", ())), "")
+    match limit.get("name"):
+        case "concurrency_key":
+            return "it can start when a running task with the same concurrency key finishes", holder
+        case "order_key":
+            return "it can start when the earlier tasks with the same order key have finished", holder
+        case "rate_key":
+            return "it can start when the rate limit of its key allows", ""
+        case "concurrency":
+            text = "it can start when a running task of the queue finishes, or when you raise the concurrency limit"
+            return text, typed("tq queues set {} --concurrency N", queue)
+        case "rate":
+            text = "it can start when the queue's rate limit allows, or when you raise that limit"
+            return text, typed("tq queues set {} --rate RATE", queue)
+    if "ahead" not in facts:  # only a task that has passed its key limits has a position in the queue
+        return "it can start after the earlier tasks with the same keys", ""
+    return None
+
+
+def by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
+    """Who takes from it."""
+    found: dict[str, list[Worker]] = {}
+    for worker in workers:
+        for name in worker.queues:
+            found.setdefault(name, []).append(worker)
+    return found
+
+
+def of_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
+    """workers: of this queue."""
+    name, ready, settings = queue.name, queue.pending_total, queue.settings
+    found: list[Problem] = []
+
+    def tell(code: str, urgency: Urgency, text: str, action: str, command: str, since: float | None = None) -> None:
+        hurt = 0 if code == "paused" else queue.length
+        found.append(Problem(code, urgency, text, name, since, action, command, count=hurt))
+
+    if settings.max_length is not None and queue.length >= settings.max_length:
+        text = f"{name} is full: it takes {settings.max_length:,} tasks, and refuses more"
+        tell(
+            "queue_full",
+            "now",
+            text,
+            "start workers, or raise the bound",
+            typed("tq queues set {} --max-length N", name),
+        )
+    if ready and settings.paused is not None:
+        pause = settings.paused
+        text = f"{name} is paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_wait(ready)}"
+        tell("paused", "today", text, "resume it", typed("tq queues resume {}", name), pause.since)
+    elif ready and workers is not None and not workers:
+        text = f"No worker takes tasks from {name}, and {_wait(ready)}"
+        tell("no_worker", "now", text, "start one", typed("tq worker MODULE --queues {}", name), queue.oldest_ready_at)
+    elif ready and workers and (alone := _unserved(queue, workers)):
+        text = f"No worker takes {alone[0]} from {name}, where {_wait(ready)}"
+        tell(
+            "no_worker",
+            "now",
+            text,
+            "start one that has it",
+            typed("tq worker MODULE --queues {}", name),
+            queue.oldest_ready_at,
+        )
+    elif ready and queue.oldest_ready_age > WAITS_LONG_S:
+        text = f"{name} is falling behind: {_wait(ready)}, the oldest for {plain(queue.oldest_ready_age)}"
+        tell("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
+    return found
+
+
+def _without_workers(queues: Sequence[Queue]) -> Problem:
+    """Told once, not for each queue."""
+    waiting = sum(queue.pending_total for queue in queues)
+    text = f"No worker is connected, and {_wait(waiting)} in {len(queues):,} queues"
+    since = min((queue.oldest_ready_at for queue in queues if queue.oldest_ready_at is not None), default=None)
+    return Problem("no_worker", "now", text, "", since, "start one", "tq worker MODULE", count=waiting)
+
+
+def _unserved(queue: Queue, workers: Sequence[Worker]) -> list[str]:
+    """Types of ready tasks that no worker of the queue runs. Of workers with very many types not all are known."""
+    if any("left_out" in worker.more for worker in workers):
+        return []
+    return [name for name in queue.ready_types if not any(name in worker.types for worker in workers)]
+
+
+def _of_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
+    for worker in workers:
+        stuck = worker.stats.get("stuck")
+        if stuck:
+            text = f"{worker.name} has {_tasks(stuck)} that do not stop, and hold its slots"
+            yield Problem("stuck", "today", text, worker.name, None, "restart it", "tq workers", count=stuck)
+
+
+def _tasks(count: int) -> str:
+    return f"{count:,} task{'' if count == 1 else 's'}"
+
+
+def _wait(count: int) -> str:
+    return f"{_tasks(count)} wait{'s' if count == 1 else ''}"

@@ -1,0 +1,34 @@
+"""The application's logging inside a worker, however and whenever the application configures it.
+
+Each line appears in the worker's log once. It is counted, and kept for the attempt's error, only after the
+application's levels, filters, formatters and processors have seen it. A log call never raises.
+
+``stdlib_hooks.py`` does this for ``logging`` and ``structlog_hooks.py`` for structlog.
+
+Rejected: replacing the application's handlers, as Celery does, because programs may parse the format that it chose; a
+handler of our own on the root logger, because the next ``dictConfig`` removes it.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from tq.observability import log_setup
+from tq.observability.log_bridge import stdlib_hooks, structlog_hooks
+from tq.observability.log_bridge.hook_base import Keep, Listener
+
+
+def hear(level: str, admit: log_setup.Heard, keep: Keep = lambda _values: None) -> None:
+    """Start observing. Call it after ``logs.configure`` and before the application is imported.
+
+    Args:
+        level: the root logger's level, until the application sets its own.
+        admit: called before a line is written to the worker's log. Returning False drops the line.
+        keep: called with each line that may be stored with an error, also if ``admit`` dropped it.
+    """
+    root = logging.getLogger()
+    if not root.handlers and root.level == logging.WARNING:
+        root.setLevel(log_setup.LEVELS[level])
+    Listener.admit, Listener.keep = admit, keep
+    stdlib_hooks.install()
+    structlog_hooks.install()

@@ -1,0 +1,79 @@
+"""Keeps a log call from failing or hanging the task that makes it.
+
+A log call runs the application's code: filters, handlers, processors and ``__repr__`` methods. That code may raise, or
+log again without end. An exception from a signal handler is different: it interrupts the task, so it must get through.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import traceback
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from tq.observability import log_setup
+
+DEPTH_MAX: Final = 10
+"""Limit on nested log calls. Python's recursion limit does not suffice: each level renders its values several times and
+survives a RecursionError, so the work would grow exponentially."""
+
+
+class _Thread(threading.local):
+    depth = 0
+    is_runaway = False  # DEPTH_MAX was reached. Nested calls are dropped until the outermost one returns.
+    interruption: Exception | None = None
+
+
+_thread: Final = _Thread()
+
+
+def guarded(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a log call so that it reports a failure and returns None instead of raising."""
+
+    def guard(*args: Any, **kwargs: Any) -> Any:
+        depth = _thread.depth
+        if depth >= DEPTH_MAX or _thread.is_runaway:
+            if not _thread.is_runaway:
+                _thread.is_runaway = True
+                report_failure(RecursionError())
+            return None
+        try:
+            _thread.depth = depth + 1
+            return call(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - logging must not fail a task
+            report_failure(error)
+            return None
+        finally:
+            _thread.depth = depth
+            if depth == 0:
+                interruption, _thread.interruption, _thread.is_runaway = _thread.interruption, None, False
+                if interruption is not None:
+                    raise interruption
+
+    return guard
+
+
+def interrupt(error: Exception) -> NoReturn:
+    """Raise ``error`` from a signal handler. Log handlers catch every exception, so a log call raises it again."""
+    if _thread.depth:
+        _thread.interruption = error
+    raise error
+
+
+def report_failure(error: Exception) -> None:
+    """Log that a log call raised, or raise ``error`` again if it came from a signal handler.
+
+    The line and the error's message are omitted, because neither has been redacted.
+    """
+    if _is_from_signal_handler(error):
+        raise error
+    calls = [*traceback.extract_stack()[:-2], *traceback.extract_tb(error.__traceback__)]
+    stack = "\n".join(f'  File "{call.filename}", line {call.lineno}, in {call.name}' for call in calls)
+    event = "a log call failed, so its line was dropped"
+    log_setup.write({"level": "error", "event": event, "error": type(error).__name__, "stack": stack})
+
+
+def _is_from_signal_handler(error: Exception) -> bool:
+    handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    return any(frame.f_code in handlers for frame, _line in traceback.walk_tb(error.__traceback__))

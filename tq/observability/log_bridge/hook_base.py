@@ -1,0 +1,29 @@
+"""What the hooks for ``logging`` and structlog share."""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from tq.observability import log_setup
+
+Keep = Callable[[Mapping[str, Any]], None]
+
+
+class Listener:
+    """The callbacks that were passed to ``hear``."""
+
+    admit: log_setup.Heard
+    keep: Keep
+
+
+def is_standard(stream: object) -> bool:
+    """Return whether ``stream`` is standard output or standard error, and not a buffer that captures one of them."""
+    if stream is None or isinstance(stream, io.StringIO):
+        return False
+    standard = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    if isinstance(stream, (io.RawIOBase, io.BufferedIOBase)):
+        return any(stream is getattr(each, "buffer", None) for each in standard)
+    return stream in standard

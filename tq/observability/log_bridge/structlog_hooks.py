@@ -1,0 +1,102 @@
+"""Hooks for structlog.
+
+Every bound logger runs its processors in ``_process_event``, whatever the application has configured. The hook looks
+only at the result, so it never sees a line that a processor dropped or a value that a processor masked.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import cache, update_wrapper
+from types import FunctionType
+from typing import Any, Final
+
+import structlog
+
+from tq.observability import log_setup
+from tq.observability.log_bridge.failure_guard import guarded, report_failure
+from tq.observability.log_bridge.hook_base import Listener, is_standard
+from tq.observability.log_format import FORMATTED, Coloured, Line, Values, escaped_entry, has_escape, parsed
+from tq.util.redact import masked
+from tq.util.shell_quote import escaped_json
+
+_PROCESS_EVENT: Final = "_process_event"  # structlog documents it for custom wrapper classes.
+_METHODS: Final = ("debug", "info", "msg", "warn", "warning", "error", "exception", "critical", "fatal", "log")
+
+
+@cache
+def install() -> None:
+    base = structlog.BoundLoggerBase
+    setattr(base, _PROCESS_EVENT, _observed(getattr(base, _PROCESS_EVENT)))
+    for level in (logging.NOTSET, *log_setup.LEVELS.values(), logging.CRITICAL):
+        kind = structlog.make_filtering_bound_logger(level)
+        # These methods can fail outside the processors, for example if a message does not fit its arguments.
+        for name in _METHODS:
+            method = getattr(kind, name)
+            setattr(kind, name, _transparent(guarded(method), method))
+            if hasattr(kind, f"a{name}"):
+                setattr(kind, f"a{name}", _guarded_async(getattr(kind, f"a{name}")))
+
+
+def _transparent(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep ``hook`` out of call site information: structlog skips frames whose module name begins with its own."""
+    namespace = {**hook.__globals__, "__name__": f"structlog.{__name__}"}
+    return update_wrapper(FunctionType(hook.__code__, namespace, closure=hook.__closure__), original)
+
+
+def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
+    async def log(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return await method(*args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - logging must not fail a task
+            report_failure(error)
+            return None
+
+    return _transparent(log, method)
+
+
+def _observed(process: Callable[..., Any]) -> Callable[..., Any]:
+    def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
+        args, kwargs = process(bound, method, event, values)
+        if len(args) != 1 or not isinstance(args[0], (str, bytes)):
+            return args, kwargs
+        stream = getattr(getattr(bound, "_logger", None), "_file", None)
+        is_console = isinstance(stream, log_setup.Lines) or is_standard(stream)
+        text = args[0]
+        if isinstance(text, bytes):  # from a serializer such as orjson
+            return (_admitted(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
+        if "\x1b" in text and not isinstance(text, Line):
+            logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
+            if not has_escape(structlog.contextvars.get_contextvars() | logged):
+                text = Coloured(text)
+        return (_admitted(text, method) if is_console else text,), kwargs
+
+    observe_safely = _transparent(guarded(_transparent(observe, process)), process)
+
+    def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
+        result = observe_safely(bound, method, event, values)
+        if result is None:
+            raise structlog.DropEvent
+        return result
+
+    return _transparent(process_event, process)
+
+
+def _admitted(text: str, method: str) -> str:
+    """Count, keep and escape a line that is on its way to the worker's log. Raises DropEvent at the rate limit."""
+    if isinstance(text, Line):
+        values = text.values
+    else:
+        values = {"level": "error" if method == "exception" else method, "event": text, FORMATTED: text}
+    is_admitted = Listener.admit(values)
+    Listener.keep(values)
+    if not is_admitted:
+        raise structlog.DropEvent
+    if isinstance(text, Line):
+        return text
+    if parsed(text) is not None:
+        return masked(escaped_json(text.replace("\n", " ") if log_setup.is_json() else text))
+    if log_setup.is_json():
+        return log_setup.rendered({"level": values["level"], "event": text})
+    return masked(escaped_entry(text, keep_colours=isinstance(text, Coloured)))

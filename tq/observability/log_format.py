@@ -1,0 +1,231 @@
+"""Rendering of one log line, as text or as JSON.
+
+The values of a line come from applications and from the data that they process. Rendering therefore never raises, and
+a value can neither replace a field of the line, nor begin another line, nor control a terminal.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import re
+import sys
+import traceback
+from collections.abc import Container, Mapping
+from typing import Any, Final
+
+from tq.util.shell_quote import escaped
+
+Values = dict[str, Any]
+
+EXTRA: Final = "extra_"
+"""The prefix of an application's value whose name the line itself uses."""
+RECORD_FIELDS: Final = frozenset({"event", "level", "logger", "timestamp", "exception", "exc_info", "stack"})
+RECORD_ATTRIBUTES: Final = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime"})
+FORMATTED: Final = "_formatted"
+"""The key of a line's complete text, if the application's own formatter or renderer produced it."""
+DEPTH_MAX: Final = 50
+"""In JSON, containers that are nested deeper than this are written as their ``repr``."""
+
+_LIKE_A_NEW_ENTRY: Final = re.compile(r"\n(?=\W*\d{4}-\d\d-\d\d)")
+_INDENTED: Final = "\n    "
+_STANDARD_FORMATTER: Final = logging.Formatter()
+
+
+class Line(str):
+    """A line that is ready to be written, with the values that it was rendered from."""
+
+    __slots__ = ("values",)
+    values: Values
+
+    @classmethod
+    def of(cls, text: str, values: Values) -> Line:
+        line = cls(text)
+        line.values = values
+        return line
+
+
+class Coloured(str):
+    """A rendered line whose colours all come from the application's renderer, not from the logged values."""
+
+    __slots__ = ()
+
+
+def escaped_entry(text: str, *, keep_colours: bool = False) -> str:
+    """Escape a log entry of several lines, and indent each later line that starts with a date as a new entry does."""
+    return _LIKE_A_NEW_ENTRY.sub(_INDENTED, escaped(text, keep_colours=keep_colours))
+
+
+def safe_repr(value: object) -> str:
+    """Return ``repr(value)``, or a placeholder if that raises."""
+    try:
+        return repr(value)
+    except Exception as error:  # noqa: BLE001 - the application's __repr__
+        return f"<{type(value).__name__}: repr() raised {type(error).__name__}>"
+
+
+def safe_str(value: object) -> str:
+    """Return ``str(value)``, or a placeholder if that raises."""
+    try:
+        return str(value)
+    except Exception as error:  # noqa: BLE001 - the application's __str__
+        return f"<{type(value).__name__}: str() raised {type(error).__name__}>"
+
+
+def parsed(line: str) -> Values | None:
+    """Return the JSON object in ``line``, or None if it holds anything else."""
+    if not line.lstrip().startswith("{"):
+        return None
+    try:
+        values: Values = json.loads(line)
+    except (ValueError, RecursionError):
+        return None
+    return values
+
+
+def renamed(values: Mapping[Any, Any], taken: Container[str]) -> Values:
+    """Return ``values`` with string keys, and with the prefix EXTRA on each name that is ``taken``."""
+    result: Values = {}
+    for key, value in values.items():
+        name = key if isinstance(key, str) else safe_str(key)
+        while name in taken or name in result or (name != key and name in values):
+            name = EXTRA + name
+        result[name] = value
+    return result
+
+
+def with_fields(values: Mapping[str, Any], fields: Mapping[str, str]) -> Values:
+    """Add tq's own ``fields`` to a line. A different value of the same name is kept under another name."""
+    others = {name: value for name, value in values.items() if not (type(value) is str and fields.get(name) == value)}
+    return {**fields, **renamed(others, fields)}
+
+
+def error_of(values: Mapping[str, Any]) -> BaseException | None:
+    """Return the exception that a line's ``exc_info`` refers to."""
+    error = values.get("exc_info")
+    if isinstance(error, tuple):
+        error = error[1] if len(error) > 1 else None
+    elif isinstance(error, int) and error:
+        error = sys.exception()
+    return error if isinstance(error, BaseException) else None
+
+
+def has_escape(values: Mapping[str, Any]) -> bool:
+    """Return whether a string or the exception among ``values`` contains the escape character."""
+    texts = [value for value in (*values, *values.values()) if isinstance(value, str)]
+    error = error_of(values)
+    if error is not None:
+        texts += traceback.format_exception(error)
+    return any("\x1b" in text for text in texts)
+
+
+def values_of(record: logging.LogRecord) -> Values:
+    """Return the values of a record of ``logging``. Raises if the message does not fit its arguments."""
+    extra = {name: value for name, value in vars(record).items() if name not in RECORD_ATTRIBUTES}
+    if isinstance(record.msg, Line) and not record.args:
+        values = dict(record.msg.values)
+    elif isinstance(record.msg, dict) and "_logger" in extra:  # structlog's `wrap_for_formatter`
+        values = dict(record.msg)
+    else:
+        message = record.msg if isinstance(record.msg, Coloured) and not record.args else record.getMessage()
+        values = {"event": message, **renamed(extra, RECORD_FIELDS)}
+    values |= {"level": record.levelname.lower(), "logger": record.name}
+    # A filter redacts a traceback by setting `exc_text`, which is also where formatters cache the original.
+    if record.exc_text and not (
+        record.exc_info and record.exc_text == _STANDARD_FORMATTER.formatException(record.exc_info)
+    ):
+        values["exception"] = record.exc_text
+    elif record.exc_info:
+        values["exc_info"] = record.exc_info
+    if record.stack_info:
+        values["stack_info"] = record.stack_info
+    return values
+
+
+class JsonRenderer:
+    """Renders a line as one JSON object."""
+
+    def __init__(self) -> None:
+        import structlog  # Clients import this module, and tq-client does not install structlog.
+
+        self._frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
+
+    def __call__(self, values: Mapping[str, Any]) -> str:
+        error = error_of(values)
+        line = renamed(values, () if error is None else ("exception",))
+        line.pop("exc_info", None)
+        if error is not None:
+            line["exception"] = self._described(error)
+        try:
+            return json.dumps(line, default=_substitute, allow_nan=False)
+        except Exception:  # noqa: BLE001 - keys that are not strings, NaN, cycles, or the application's methods
+            return json.dumps({name: _encodable(value, ()) for name, value in line.items()})
+
+    def _described(self, error: BaseException) -> object:
+        try:
+            return self._frames((type(error), error, error.__traceback__))
+        except Exception:  # noqa: BLE001 - an exception with unusual attributes
+            return safe_repr(error)
+
+
+def _substitute(value: Any) -> object:
+    """Return what JSON shows for an object that it cannot encode. ``__structlog__`` is structlog's convention."""
+    return value.__structlog__() if hasattr(type(value), "__structlog__") else safe_repr(value)
+
+
+def _encodable(value: Any, parents: tuple[int, ...]) -> object:
+    """Return ``value`` with every part that JSON cannot encode replaced by a string."""
+    try:
+        if isinstance(value, (dict, list, tuple)):
+            if id(value) in parents or len(parents) >= DEPTH_MAX:
+                return safe_repr(value)
+            parents = (*parents, id(value))
+            if isinstance(value, dict):
+                return {name: _encodable(item, parents) for name, item in renamed(value, ()).items()}
+            return [_encodable(item, parents) for item in value]
+        if isinstance(value, float) and not math.isfinite(value):
+            return repr(value)
+        return json.loads(json.dumps(value, default=_substitute, allow_nan=False))
+    except Exception:  # noqa: BLE001 - the application's methods, or a container that another thread is changing
+        return safe_repr(value)
+
+
+class TextRenderer:
+    """Renders a line for people to read."""
+
+    def __init__(self, *, colours: bool) -> None:
+        import structlog
+
+        self._console = structlog.dev.ConsoleRenderer(colors=colours)
+
+    def __call__(self, values: Mapping[str, Any]) -> str:
+        error = error_of(values)
+        rest = {name: value for name, value in values.items() if name != "exc_info"}
+        # The console renderer never gets an exception: with rich installed, it would print each frame's variables.
+        below = [rest.pop(name) for name in ("stack_info", "stack", "exception") if isinstance(rest.get(name), str)]
+        if error is not None:
+            below.append("".join(traceback.format_exception(error)).rstrip("\n"))
+        line: Values = {}
+        for name, value in renamed(rest, ("stack", "exception")).items():
+            if name in ("event", "level", "logger", "logger_name", "timestamp"):
+                line[name] = _indented(value if isinstance(value, str) else safe_str(value))
+            else:
+                is_plain = isinstance(value, str) and value.isprintable()
+                line[_indented(name)] = value if is_plain else _Verbatim(_indented(safe_repr(value)))
+        head = self._console(None, "", line)
+        return head + escaped_entry("".join(f"\n{text}" for text in below))
+
+
+class _Verbatim:
+    """A value that was already rendered."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return self._text
+
+
+def _indented(text: str) -> str:
+    return escaped(text, keep_colours=isinstance(text, Coloured)).replace("\n", _INDENTED)

@@ -1,0 +1,364 @@
+"""The log of a tq process: structlog on standard error, as text or as one JSON object per line.
+
+An event is a short, constant phrase, and named values carry the details. Tracebacks never show the values of variables,
+because tasks carry personal data. ``log_format.py`` renders each line.
+
+The log also has the records of ``logging`` that no handler takes, and warnings. A JSON log contains only JSON, so
+printed text is converted to log lines too.
+
+A process keeps running when its log cannot be written, for example because the reader has exited or the disk is full.
+Lost lines are counted, and the count is the next line that is written.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import io
+import json
+import logging
+import os
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from types import TracebackType
+from typing import Any, Final, Protocol
+
+import structlog
+
+from tq.errors import ConfigError
+from tq.observability.log_format import (
+    JsonRenderer,
+    Line,
+    TextRenderer,
+    Values,
+    parsed,
+    renamed,
+    values_of,
+    with_fields,
+)
+from tq.util.redact import masked
+from tq.util.shell_quote import escaped_json
+
+LEVELS: Final = {
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warning": logging.WARNING,
+    "error": logging.ERROR,
+}
+FORMATS: Final = ("text", "json")
+TRACE: Final = "Traceback (most recent call last)"
+PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.
+
+Heard = Callable[[Mapping[str, Any]], bool]
+"""Called with the values of a line that is about to be written. Returning False drops the line."""
+
+_STAMP: Final = structlog.processors.TimeStamper(fmt="iso", utc=True)
+_JSON: Final = JsonRenderer()
+
+
+def configure(
+    level: str,
+    format_: str,
+    facts: Callable[[], Mapping[str, str]] = dict,
+    raw: Raw | None = None,
+    heard: Heard | None = None,
+) -> None:
+    """Set up logging for this process. Call it once, before anything is logged.
+
+    Args:
+        level: the lowest level that is written, one of LEVELS.
+        format_: one of FORMATS. Text has colours on a terminal, unless NO_COLOR is set or TERM is dumb.
+        facts: returns the fields to add to the line that is being written.
+        raw: where to write. Defaults to standard error.
+        heard: called for printed text that becomes a line of a JSON log. See ``user_logging`` for other lines.
+
+    Raises:
+        ConfigError: the level or the format is unknown.
+    """
+    for name, value, choices in (("level", level, LEVELS), ("format", format_, FORMATS)):
+        if value not in choices:
+            raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
+    _Chosen.names, _Chosen.facts, _Chosen.heard = (level, format_), facts, heard
+    _Chosen.render = _JSON if format_ == "json" else TextRenderer(colours=has_colours())
+    lines = _Chosen.lines = Lines(raw or _unbuffered(), format_)
+    structlog.configure(
+        processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
+        wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
+        logger_factory=lambda *_names: _Logger(lines),
+        cache_logger_on_first_use=True,
+    )
+    logging.lastResort = logging.StreamHandler(lines)
+    logging.lastResort.setFormatter(_Formatter())
+    warnings.showwarning = _warned
+    if format_ == "json":
+        only_json()
+
+
+class _Chosen:
+    """The settings of this process."""
+
+    names: Sequence[str] = ()
+    facts: Callable[[], Mapping[str, str]] = dict
+    heard: Heard | None = None
+    lines: Lines | None = None
+    render: Callable[[Mapping[str, Any]], str] = _JSON
+
+
+def chosen() -> Sequence[str]:
+    """Return the level and the format, for a child process. Empty if logging is not configured."""
+    return _Chosen.names
+
+
+def is_json() -> bool:
+    return "json" in _Chosen.names
+
+
+def has_colours() -> bool:
+    return (
+        sys.stderr is not None
+        and sys.stderr.isatty()
+        and not os.environ.get("NO_COLOR")
+        and os.environ.get("TERM") != "dumb"
+    )
+
+
+def rendered(values: Mapping[str, Any]) -> Line:
+    """Render a line that did not pass through tq's structlog processors, in the format of this process."""
+    context = renamed(structlog.contextvars.get_contextvars(), ("event", "level", "timestamp"))
+    line = _STAMP(None, "", {**context, **values})
+    return Line.of(_Chosen.render(with_fields(line, _Chosen.facts())), dict(values))
+
+
+def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
+    return _STAMP(
+        logger, method, structlog.processors.add_log_level(logger, method, renamed(values, ("level", "timestamp")))
+    )
+
+
+def _render(_logger: Any, _method: str, values: Values) -> Line:
+    return Line.of(_Chosen.render(with_fields(values, _Chosen.facts())), values)
+
+
+def write(values: Mapping[str, Any]) -> None:
+    """Render a line and write it to the log."""
+    assert _Chosen.lines is not None, "configure must be called first"
+    _Chosen.lines.write(f"{rendered(values)}\n")
+
+
+class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return rendered(values_of(record))
+
+
+def silence() -> None:
+    """Write nothing but what is critical: for whoever plays thousands of faults on purpose."""
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+
+
+@contextmanager
+def hushed() -> Iterator[None]:
+    """For a process that has not configured its logs: nothing below an error is written meanwhile."""
+    if structlog.is_configured():
+        yield
+        return
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    try:
+        yield
+    finally:
+        structlog.reset_defaults()
+
+
+class Raw(Protocol):
+    """An unbuffered stream: how much it took, or None if it would have to wait."""
+
+    def write(self, data: memoryview, /) -> int | None: ...
+
+
+class _Logger:
+    """The logger behind structlog. Its own ``WriteLogger`` has a lock that a forked child can inherit while held."""
+
+    def __init__(self, lines: Lines) -> None:
+        self._file = lines  # structlog's loggers use this name, and `user_logging` reads it.
+
+    def msg(self, message: str) -> None:
+        self._file.write(f"{message}\n")
+
+    log = debug = info = warn = warning = fatal = failure = err = error = critical = exception = msg
+
+
+_WRITE_LOCKS: Final[dict[int, threading.RLock]] = {}
+"""A lock for each raw stream, by its ``id``. Without it, a pipe would interleave long lines of concurrent threads."""
+os.register_at_fork(after_in_child=_WRITE_LOCKS.clear)
+
+
+class Lines:
+    """Writes whole lines to a raw stream and never raises. ``lost`` counts failed writes until they are reported."""
+
+    def __init__(self, raw: Raw, format_: str) -> None:
+        self.lost = 0
+        self._raw = raw
+        self._format = format_
+
+    def write(self, text: str) -> None:
+        try:
+            if self.lost:
+                self._write(self._told())
+                self.lost = 0
+            self._write(text)
+        except (OSError, ValueError):  # ValueError: a task has closed the stream.
+            self.lost += 1
+
+    def flush(self) -> None:
+        """Nothing is held back."""
+
+    def _write(self, text: str) -> None:
+        rest = memoryview(masked(text).encode(errors="backslashreplace"))
+        with _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock()):
+            while rest:
+                taken = self._raw.write(rest)
+                if not taken:
+                    raise BlockingIOError("the stream takes nothing now")
+                rest = rest[taken:]
+
+    def _told(self) -> str:
+        event = "lines of the log could not be written"
+        if self._format == "json":
+            return json.dumps({"event": event, "level": "warning", "lost": self.lost}) + "\n"
+        return f"[warning] {event} lost={self.lost}\n"
+
+
+def _unbuffered() -> Raw:
+    """Standard error below its buffers: after a failed write they would keep the line, and fail again at the end."""
+    if sys.stderr is None:
+        return _nowhere()
+    buffer = sys.stderr.buffer
+    return getattr(buffer, "raw", buffer)
+
+
+def _nowhere() -> Raw:
+    """Standard error is closed. Its number, and those of the other two, must not become those of files: whatever a
+    library writes there would stand in the journal."""
+    taken = os.open(os.devnull, os.O_RDWR)
+    while taken <= 2:
+        taken = os.dup(taken)
+    return os.fdopen(taken, "wb", buffering=0)
+
+
+def pass_on(process: str, line: str) -> None:
+    """Add a line of a child process's output, which may already be JSON, to a JSON log."""
+    values = parsed(line)
+    if values is None:
+        structlog.get_logger().info(line, process=process)
+    else:
+        sys.stderr.write(_JSON(with_fields(values, {"process": process})) + "\n")
+
+
+# ---- what others say -------------------------------------------------------------------------------------
+
+
+def _warned(
+    message: Warning | str,
+    category: type[Warning],
+    filename: str,
+    lineno: int,
+    file: Any = None,
+    line: str | None = None,
+) -> None:
+    """As ``warnings`` calls it."""
+    if file is not None:
+        file.write(warnings.formatwarning(message, category, filename, lineno, line))
+        return
+    logging.getLogger("warnings").warning("%s: %s", category.__name__, message, extra={"place": f"{filename}:{lineno}"})
+
+
+def only_json() -> None:
+    """From now on what is printed is JSON, too, and errors that nobody caught are. For who may fail before
+    ``configure``."""
+    for name in ("stdout", "stderr"):
+        stream = getattr(sys, name)
+        if stream is not None and not isinstance(stream, Printed):
+            setattr(sys, name, Printed(stream, name))
+    log = structlog.get_logger("errors")
+
+    def uncaught(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> None:
+        if not issubclass(kind, SystemExit):
+            log.error("nobody caught an error", exc_info=(kind, error, trace))
+
+    sys.excepthook = uncaught
+    threading.excepthook = lambda found: uncaught(found.exc_type, found.exc_value, found.exc_traceback)
+    sys.unraisablehook = lambda found: uncaught(found.exc_type, found.exc_value, found.exc_traceback)
+
+
+def flush_printed() -> None:
+    """Write this thread's unfinished printed lines to a JSON log."""
+    for stream in (sys.stdout, sys.stderr):
+        if type(stream) is Printed:
+            stream.flush()
+
+
+class _Begun(threading.local):
+    """A thread's unfinished line, and the fields and context of the task that began it."""
+
+    text = ""
+    facts: Mapping[str, str]
+    context: contextvars.Context
+
+
+class Printed(io.TextIOBase):
+    """A standard stream of a process whose log is JSON: what is written there and is none becomes a line of it."""
+
+    encoding = "utf-8"
+    errors = "backslashreplace"
+
+    def __init__(self, stream: Any, name: str) -> None:
+        self._stream = stream
+        self._name = name
+        self._lines = Lines(getattr(stream.buffer, "raw", stream.buffer), "json")
+        self._begun = _Begun()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def fileno(self) -> int:
+        return int(self._stream.fileno())
+
+    def detach(self) -> Any:
+        """Return the binary stream, for programs that wrap it to change the encoding. The log keeps using it too."""
+        return self._stream.buffer
+
+    def writable(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        """A handler may; others go on."""
+
+    def write(self, text: str, /) -> int:
+        begun, facts = self._begun, _Chosen.facts()
+        if begun.text and begun.facts != facts:  # Another task on this thread left its line unfinished.
+            self.flush()
+        if not begun.text:
+            begun.facts, begun.context = facts, contextvars.copy_context()
+        begun.text += text
+        if len(self._begun.text) > PRINTED_CHARS_MAX or (text.endswith("\n") and not _is_amid_trace(self._begun.text)):
+            self.flush()
+        return len(text)
+
+    def flush(self) -> None:
+        text, self._begun.text = self._begun.text.strip("\r\n"), ""
+        if text:
+            self._begun.context.run(self._log, text)
+
+    def _log(self, text: str) -> None:
+        if None not in map(parsed, text.split("\n")):
+            self._lines.write(f"{escaped_json(text)}\n")
+        else:
+            values = {"level": "info", "logger": self._name, "event": text}
+            if _Chosen.heard is None or _Chosen.heard(values):
+                self._lines.write(f"{_JSON(with_fields(_STAMP(None, '', values), _Chosen.facts()))}\n")
+
+
+def _is_amid_trace(text: str) -> bool:
+    """Which is printed line by line, and ends with one that stands at the left."""
+    return text.startswith(TRACE) and text.rstrip("\n").rpartition("\n")[2].startswith((" ", TRACE))

@@ -1,0 +1,222 @@
+"""Prometheus metrics, made when they are asked for out of what the parts already count (``statistics()``).
+
+Names are part of the public surface. Never a label by task id; queues, events and problems are labels, all bounded.
+
+The text is made on the loop that does all else, and there may be many queues: so it is made in pieces, a page of queues
+each, and written here. Rejected: the registries of prometheus_client, which took ten times as long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+Rows = Iterable[Sequence[Any]]
+"""In pages: what one of them holds takes about a millisecond."""
+_ESCAPED: Final = str.maketrans({"\\": "\\\\", "\n": "\\n", '"': '\\"'})
+
+
+class Gauge:
+    """One metric, with a line for each combination of its labels."""
+
+    KIND = "gauge"
+
+    def __init__(self, name: str, text: str, value: float | None = None, *, labels: Sequence[str] = ()) -> None:
+        """value: of one without labels."""
+        self.name = name
+        self.lines = [f"# HELP {name} {text}\n# TYPE {name} {self.KIND}\n"]
+        marks = ",".join([f'{label}="%s"' for label in labels])
+        self._line = f"{name}{{{marks}}} %s\n"
+        if value is not None:
+            self.lines.append(f"{name} {float(value)}\n")
+
+    def add(self, values: Sequence[str], number: float) -> None:
+        """values: of the labels."""
+        self.lines.append(self._line % (*[value.translate(_ESCAPED) for value in values], float(number)))
+
+
+class Counter(Gauge):
+    KIND = "counter"
+
+    def __init__(self, name: str, text: str, value: float | None = None, *, labels: Sequence[str] = ()) -> None:
+        super().__init__(f"{name}_total", text, value, labels=labels)
+
+
+class Histogram(Gauge):
+    KIND = "histogram"
+
+    def __init__(self, name: str, text: str, told: dict[str, Any]) -> None:
+        """told: as ``tq/broker/core/histogram.py`` has it."""
+        super().__init__(name, text)
+        self.lines += [f'{name}_bucket{{le="{bound or "+Inf"}"}} {float(count)}\n' for bound, count in told["buckets"]]
+        self.lines.append(f"{name}_count {float(told['count'])}\n{name}_sum {told['sum']}\n")
+
+
+def render(
+    stats: dict[str, Any] | None, events: Rows, queues: Rows, problems: Mapping[str, int], may_fail: int | None
+) -> Generator[None, None, bytes]:
+    """The text that Prometheus scrapes. Yields after each piece.
+
+    Args:
+        stats: as of STATS; None: nothing is said of the node.
+        events: [queue, event, count] each.
+        queues: as of QUEUES.
+        problems: how many there are, by code.
+        may_fail: how many nodes may fail now; None: not all have been heard yet.
+    """
+    parts: list[str] = []
+    for pages, families_of in ((events, _events), (queues, _queues)):
+        known = {family.name: family.lines for family in families_of(())}  # all are there, also without queues
+        for page in pages:
+            for family in families_of(page):
+                known[family.name] += family.lines[1:]
+            yield
+        parts += [line for lines in known.values() for line in lines]
+    if stats is not None:
+        for families in (_losses, _times, _node, _doors, _peers):
+            parts += [line for family in families(stats) for line in family.lines]
+    parts += _problems(problems).lines
+    if may_fail is not None:
+        parts += Gauge(
+            "tq_nodes_may_fail", "Number of further node failures that the cluster tolerates", may_fail
+        ).lines
+    yield
+    return "".join(parts).encode("utf-8")
+
+
+def _problems(counts: Mapping[str, int]) -> Gauge:
+    found = Gauge(
+        "tq_problems",
+        "Problems that tq doctor reports. Only the leader reports problems with workers",
+        labels=["code"],
+    )
+    for code, count in counts.items():
+        found.add([code], count)
+    return found
+
+
+def _events(rows: Sequence[Any]) -> Iterable[Gauge]:
+    total = Counter("tq_tasks", "Task state changes, by queue and event", labels=["queue", "event"])
+    for queue, event, count in rows:
+        total.add([queue, event], count)
+    yield total
+
+
+def _queues(queues: Sequence[Any]) -> Iterable[Gauge]:
+    pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
+    running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
+    scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
+    oldest = Gauge("tq_queue_oldest_ready_seconds", "Age of the task that has been ready longest", labels=["queue"])
+    paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
+    bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
+    for queue in queues:
+        name = queue["name"]
+        for band, count in queue["pending"].items():
+            pending.add([name, band], count)
+        running.add([name], queue["running"])
+        scheduled.add([name], queue["scheduled"])
+        oldest.add([name], queue["oldest_ready_age_ms"] / 1000)
+        settings = queue["settings"]
+        paused.add([name], int(settings["paused"] is not None))
+        if settings["max_length"] is not None:
+            bound.add([name], settings["max_length"])
+    yield from (pending, running, scheduled, oldest, paused, bound)
+
+
+def _losses(stats: dict[str, Any]) -> Iterable[Gauge]:
+    yield Counter("tq_leases_expired", "Leases that expired", stats["leases_expired"])
+    yield Counter("tq_stale_results", "Outcomes rejected because of a stale fencing token", stats["stale_results"])
+
+
+def _node(stats: dict[str, Any]) -> Iterable[Gauge]:
+    raft, applier, store, proposer = stats["raft"], stats["applier"], stats["store"], stats["proposer"]
+    names = Gauge("tq_names", "Queue names or task type names in use. The limit is 65,536 of each", labels=["kind"])
+    for kind, count in stats["names"].items():
+        names.add([kind], count)
+    yield names
+    yield Gauge("tq_workers", "Worker sessions", stats["workers"])
+    yield Gauge("tq_connections", "Open client and worker connections", stats["connections"])
+    yield Gauge("tq_claims_parked", "Claim requests that are waiting for a task", stats["claims_parked"])
+    yield Counter("tq_requests", "Requests received", stats["requests"])
+    yield Gauge("tq_raft_term", "Current Raft term", raft["term"])
+    yield Gauge("tq_raft_is_leader", "1 if this node is the leader", int(raft["role"] == "LEADER"))
+    yield Gauge("tq_raft_commit_index", "Highest committed log index", raft["commit_index"])
+    yield Gauge("tq_raft_applied_index", "Highest applied log index", applier["applied_index"])
+    yield Gauge(
+        "tq_raft_checkpointed_index", "Highest log index that the store has synced to disk", applier["checkpointed_index"]
+    )  # fmt: skip
+    yield Gauge("tq_raft_fsync_seconds", "p99 duration of recent journal syncs", raft["sync_p99_ms"] / 1000)
+    yield Gauge(
+        "tq_checkpoint_seconds", "Duration of the last store checkpoint", applier["checkpoint_last_ms"] / 1000
+    )  # fmt: skip
+    yield Counter("tq_log_entries", "Log entries proposed by this node", proposer["entries"])
+    yield Counter("tq_log_commands", "Commands in the log entries proposed by this node", proposer["commands"])
+    yield Counter(
+        "tq_requests_refused",
+        "Requests rejected because too many commands were waiting for the log",
+        proposer["refused"],
+    )
+    yield Gauge("tq_journal_bytes", "Size of the journal", raft["journal_bytes"])
+    yield Gauge("tq_store_used_bytes", "Size of the store pages in use", store["used_bytes"])
+    yield Gauge("tq_disk_free_bytes", "Free space on the data directory's file system", stats["disk_free_bytes"])
+    yield Gauge("tq_disk_is_low", "1 if free disk space is too low to accept submissions", int(stats["disk_is_low"]))
+
+
+def _doors(stats: dict[str, Any]) -> Iterable[Gauge]:
+    told = stats["doors"]
+    yield Gauge(
+        "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(told.get("is_overheard", 0))
+    )  # fmt: skip
+    keys = stats["keys"]
+    yield Gauge("tq_keys_required", "1 if clients and workers need an API key", keys["required"])
+    yield Gauge("tq_clients_without_key", "Clients and workers connected without an API key", keys["without"])
+    yield Gauge("tq_keys_ending", "API keys in use that expire within 14 days", keys["ending"])
+    ends = Gauge(
+        "tq_certificate_ends_timestamp_seconds",
+        "Certificate expiry as a Unix timestamp, by setting in [tls]",
+        labels=["key"],
+    )
+    for key, ends_s in told.get("certificate_ends_s", {}).items():
+        ends.add([key], ends_s)
+    yield ends
+
+
+def _times(stats: dict[str, Any]) -> Iterable[Gauge]:
+    for name, text in (
+        ("submit", "Time from reading a submission to responding"),
+        ("claim_wait", "Time from a claim to its response, for claims that received tasks"),
+    ):
+        yield Histogram(f"tq_{name}_seconds", text, stats[f"{name}_seconds"])
+
+
+def _peers(stats: dict[str, Any]) -> Iterable[Gauge]:
+    yield Counter(
+        "tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"]
+    )  # fmt: skip
+    yield Gauge(
+        "tq_clock_offset_seconds", "This node's wall clock minus the median of all nodes' clocks", stats["clock_offset_ms"] / 1000
+    )  # fmt: skip
+    yield Gauge(
+        "tq_clock_is_wrong", "1 if this node's clock is too far off for it to be the leader", int(stats["clock"] == "far")
+    )  # fmt: skip
+    relayed = Gauge(
+        "tq_relayed_connections", "Client connections relayed to the leader (outgoing) or from other nodes (incoming)", labels=["direction"]
+    )  # fmt: skip
+    for direction, count in stats["relay"].items():
+        relayed.add([direction], count)
+    yield relayed
+    reachable = Gauge("tq_raft_peer_reachable", "1 if this node can send messages to the peer", labels=["peer"])
+    waiting = Gauge("tq_raft_peer_waiting_bytes", "Bytes queued for the peer and not yet sent", labels=["peer"])
+    dropped = Counter(
+        "tq_raft_peer_dropped", "Messages to the peer dropped because the send queue was full", labels=["peer"]
+    )
+    refused = Gauge("tq_raft_peer_refused", "1 if this node is rejecting the peer's connections", labels=["peer"])
+    for peer, told in stats["peers"].items():
+        refused.add([peer], int(told["refused"] is not None))
+        if "reachable" in told:  # else it is no member
+            reachable.add([peer], int(told["reachable"]))
+            waiting.add([peer], told["waiting_bytes"])
+            dropped.add([peer], told["dropped"])
+    yield from (reachable, waiting, dropped, refused)

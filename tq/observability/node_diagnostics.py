@@ -1,0 +1,418 @@
+"""Describes the nodes of a cluster and their problems, from the cluster status, for the web UI and the CLI.
+
+``tq/observability/diagnostics.py`` does the same for queues and workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, Literal
+
+import attrs
+
+from tq import limits
+from tq.model.enums import RefusalKind, listed, without_number
+from tq.util.shell_quote import command as typed
+from tq.util.time_format import plain
+
+Node = Mapping[str, Any]
+Urgency = Literal["now", "today"]
+LOOK: Final = "tq cluster-status"
+"""To type where nothing else helps."""
+ADD: Final = "tq cluster add NODE"
+RESTORE: Final = "tq restore --help"
+STANDINGS: Final = {
+    "joins": "votes when it is up to date",
+    "spare": "a spare, without a vote",
+    "leaves": "leaves the cluster",
+    "removed": "was removed",
+}
+"""What a node is to its cluster, where it does not just vote."""
+TO_DECIDE: Final = ("node_down", "slow_copy", "even", "peers")
+"""Codes of problems where the command is one way of several: the words beside it say which."""
+AHEAD_S: Final = 60.0
+"""Log time goes on at half pace when a clock was set back: a minute more or less is nobody's concern."""
+ID_DIGITS: Final = 8
+"""Of the cluster's id, for people."""
+_UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
+
+
+@attrs.frozen
+class Problem:
+    """
+    Attributes:
+        code: stable, for programs.
+        about: the node, queue or worker; empty: the cluster.
+        text: one sentence that says what is wrong. Of a node without its name.
+        since: epoch seconds, where it is known.
+        action: what to do, in words. command: to type.
+        tasks: the filter that finds those it is about, if they can be retried.
+        count: how many tasks it hurts; 0: it is about a node, or somebody wanted it so.
+    """
+
+    code: str
+    urgency: Urgency
+    text: str
+    about: str = ""
+    since: float | None = None
+    action: str = ""
+    command: str = ""
+    tasks: dict[str, str] = attrs.field(factory=dict)
+    count: int = 0
+
+    def __str__(self) -> str:
+        return (
+            self.text if self.code in ("dead", "failing") or self.about in self.text else f"{self.about}: {self.text}"
+        )
+
+
+# ---- what they are -----------------------------------------------------------------------------------
+
+
+def headline(status: Mapping[str, Any]) -> str:
+    cluster = status.get("cluster") or {}
+    id = str(cluster.get("id") or "")
+    name = f"cluster {cluster.get('name')}" + (
+        f" ({id if len(id) <= ID_DIGITS else f'{id[:ID_DIGITS]}…'})" if id else ""
+    )
+    if cluster.get("waits"):
+        return f"{name}: NOT FORMED yet, so it accepts nothing: {cluster['waits']}"
+    if (me := removed(status)) is not None:
+        return f"{name}: {me} was REMOVED from it, and accepts nothing: stop it, and ask another node"
+    reachable, voters = _majority(status)
+    if reachable * 2 <= voters:
+        return (
+            f"{name}: NO MAJORITY, {reachable} of {voters} nodes can be reached from "
+            f"{cluster.get('answered_by')}: it accepts nothing, and what it shows may be old"
+        )
+    if not cluster.get("leader"):
+        return f"{name}: NO LEADER now; nothing is accepted until one is elected"
+    return f"{name}: {cluster['leader']} leads term {cluster['term']}; {may_lose(status['may_lose'])}"
+
+
+def may_lose(count: int) -> str:
+    return f"may lose {count} more node{'' if count == 1 else 's'}" if count else "cannot lose another node"
+
+
+def why(reason: object) -> str:
+    """Of a connection; older nodes say more."""
+    return without_number(str(reason))
+
+
+def standing(node: Node) -> str:
+    """What it is, and how far; empty of one that votes and has all."""
+    return ": ".join(filter(None, [STANDINGS.get(str(node.get("standing")), ""), copied(node)]))
+
+
+def newcomers(status: Mapping[str, Any]) -> list[Node]:
+    """Who runs and waits to be added to the cluster, as the leader knows it."""
+    return [found for node in status.get("nodes", []) for found in node.get("newcomers") or ()]
+
+
+def rejection(status: Mapping[str, Any], name: str) -> str | None:
+    """Return why any member rejects the broker called ``name``, or None."""
+    ways = ((node.get("peers") or {}).get(name) or {} for node in status.get("nodes", []))
+    return next((str(way["refused"]) for way in ways if way.get("refused")), None)
+
+
+def is_down(node: Node) -> bool:
+    """Return whether a node is unavailable. A node that is receiving a copy may only be too busy to respond."""
+    return not node.get("reachable") and not node.get("copy")
+
+
+def copied(node: Node) -> str:
+    """How far one is that does not have all yet, and about how long it still needs; empty: it has."""
+    copy = node.get("copy")
+    if not copy:
+        return ""
+    if copy["of_bytes"] is None:
+        return "the leader is preparing a snapshot"
+    found = f"has {_part(copy['bytes'], copy['of_bytes'])}"
+    return found if copy["left_ms"] is None else f"{found}, about {plain(copy['left_ms'] / 1000)} left"
+
+
+def _part(here_bytes: int, whole_bytes: int) -> str:
+    """``1.2 of 3.4 GiB``"""
+    at = next((at for at in range(len(_UNITS)) if whole_bytes < 1024 ** (at + 1)), len(_UNITS) - 1)
+    form = ".1f" if at else ".0f"
+    return f"{here_bytes / 1024**at:{form}} of {whole_bytes / 1024**at:{form}} {_UNITS[at]}"
+
+
+def _speed(bytes_per_s: int) -> str:
+    return f"{bytes_per_s / 2**20:.1f} MiB/s"
+
+
+def removed(status: Mapping[str, Any]) -> str | None:
+    """The node that answers, if it was."""
+    me = (status.get("cluster") or {}).get("answered_by")
+    return next((str(me) for node in status.get("nodes", []) if node["id"] == me and _is(node, "removed")), None)
+
+
+def _majority(status: Mapping[str, Any]) -> tuple[int, int]:
+    """How many of those that vote can be reached, and how many vote."""
+    voters = [node for node in status.get("nodes", []) if not node.get("joining")]
+    return sum(1 for node in voters if node.get("reachable")), len(voters)
+
+
+def _is(node: Node, standing: str) -> bool:
+    return bool(node.get("standing") == standing)
+
+
+def _follows(node: Node) -> bool:
+    """Without a vote."""
+    return _is(node, "joins") or _is(node, "spare")
+
+
+# ---- what is wrong -----------------------------------------------------------------------------------
+
+
+def problems(status: Mapping[str, Any]) -> Iterator[Problem]:
+    nodes = status.get("nodes", [])
+    if (me := removed(status)) is not None:  # what it knows of the others is old
+        text = f"{me} was removed from the cluster: it accepts nothing, and what it shows is old"
+        yield Problem("removed", "now", text, action="stop it, and ask another node", command=LOOK)
+        return
+    yield from _of_cluster(status)
+    yield from _of_files(nodes)
+    yield from _of_newcomers(status)
+    others = _Others.of(status)
+    for node in nodes:
+        yield from _of_node(node, others)
+
+
+@attrs.frozen
+class _Others:
+    """The facts about the rest of the cluster on which the advice for one node depends.
+
+    Attributes:
+        nodes: all nodes.
+        ways: how the node that responded is connected to each peer.
+        are_up: whether each node is reachable.
+        away: the unreachable voters.
+        spares: the nodes that could replace a voter, those that are up to date first.
+        can_spare: whether a voter can be removed without a replacement.
+        add: the command that adds a node.
+        is_alone: whether this is a single node, which holds no contested elections.
+        have_majority: whether there is a quorum, without which no node can be added or removed.
+    """
+
+    nodes: Sequence[Node]
+    ways: Mapping[str, Mapping[str, Any]]
+    are_up: Mapping[str, bool]
+    away: Sequence[str]
+    spares: Sequence[str]
+    can_spare: bool
+    add: str
+    is_alone: bool
+    have_majority: bool
+
+    @classmethod
+    def of(cls, status: Mapping[str, Any]) -> _Others:
+        nodes = status.get("nodes", [])
+        up = [node for node in nodes if node.get("reachable")]
+        follow = sorted((node for node in up if _follows(node)), key=lambda node: bool(node.get("copy")))
+        reachable, voters = _majority(status)
+        me = (status.get("cluster") or {}).get("answered_by")
+        return cls(
+            nodes=nodes,
+            ways=next((node.get("peers") or {} for node in nodes if node["id"] == me), {}),
+            are_up={node["id"]: node in up for node in nodes},
+            away=[node["id"] for node in nodes if _is(node, "votes") and node not in up],
+            spares=[node["id"] for node in follow],
+            can_spare=sum(1 for node in nodes if _is(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
+            add=_add(status),
+            is_alone=len(nodes) == 1,
+            have_majority=reachable * 2 > voters,
+        )
+
+    def connected_to(self, name: str) -> list[str]:
+        """Return the nodes that have a working connection to ``name``."""
+        return [node["id"] for node in self.nodes if ((node.get("peers") or {}).get(name) or {}).get("reachable")]
+
+    def refusal_kind(self, node: Node) -> str | None:
+        """Return the ``RefusalKind`` behind the ``reason`` of an unreachable node, or None."""
+        way = self.ways.get(node["id"]) or {}
+        if "refused_kind" in way:
+            return None if way["refused_kind"] is None else str(way["refused_kind"])
+        # Before 0.4.0, brokers report an empty data directory only in the text of the reason.
+        return RefusalKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
+
+
+def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
+    cluster, nodes = status.get("cluster") or {}, status.get("nodes", [])
+    reachable, voters = _majority(status)
+    if cluster.get("waits"):
+        text = f"The cluster is not formed yet, and accepts nothing: {cluster['waits']}"
+        yield Problem("not_formed", "now", text, action="start the other nodes", command=LOOK)
+    elif reachable * 2 <= voters:
+        text = f"Only {reachable} of {voters} nodes can be reached: nothing is accepted, and what is shown may be old"
+        yield Problem("no_majority", "now", text, action="start the other nodes", command=LOOK)
+    elif not cluster.get("leader"):
+        text = "No node leads: nothing is accepted until one is elected"
+        yield Problem("no_leader", "now", text, action="it elects one by itself within seconds", command=LOOK)
+    if voters % 2 == 0 and nodes and all(_is(node, "votes") for node in nodes):
+        text = f"{voters} nodes vote, so no more may fail than of {voters - 1}"
+        yield Problem("even", "today", text, action="add another", command=_add(status))
+    ahead_s = max((node.get("log_time_ahead_ms") or 0 for node in nodes), default=0) / 1000
+    if ahead_s > AHEAD_S:
+        text = (
+            f"The time by which tasks start and end is {plain(ahead_s)} ahead, because a clock was. For the next "
+            f"{plain(2 * ahead_s)} tasks with a start time begin too early, and delays take up to twice as long"
+        )
+        yield Problem("clock", "today", text, action="see that clocks are set before brokers start", command=LOOK)
+    zones: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.get("tzdata"):
+            zones.setdefault(node["tzdata"], []).append(node["id"])
+    if len(zones) > 1:
+        found = "; ".join(f"{version} on {', '.join(zones[version])}" for version in sorted(zones))
+        text = (
+            f"Versions of the time zones differ ({found}), so a schedule may run at other times when the leader changes"
+        )
+        yield Problem("time_zones", "today", text, action="upgrade tzdata", command="pip install -U tzdata")
+    versions = {str(node["version"]) for node in nodes if node.get("version")}
+    if len(versions) == 1:
+        versions = {f"{node['version']} ({node['revision']})" for node in nodes if node.get("revision")}
+    if len(versions) > 1:
+        text = f"{' and '.join(sorted(versions))} run together: what is new can be used when all nodes are upgraded"
+        yield Problem("versions", "today", text, action="upgrade the others", command=LOOK)
+
+
+def _of_files(nodes: Sequence[Node]) -> Iterator[Problem]:
+    """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
+    ids = {node["id"] for node in nodes if not _is(node, "removed")}
+    new = {found["id"] for node in nodes for found in node.get("newcomers") or ()}
+    files = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
+    missing = {name: ids - peers for name, peers in files.items() if ids - peers}
+    extra = {name: peers - ids - new for name, peers in files.items() if peers - ids - new}
+    if missing:
+        text = (
+            f"cluster.peers on {listed(list(missing))} does not list every member (missing: {_union(missing)}). A node "
+            "needs that list only if it cannot reach any address in its log"
+        )
+        yield Problem("peers", "today", text, "cluster.peers", action=f"list {listed(sorted(ids))} there")
+    if extra:
+        text = (
+            f"cluster.peers on {listed(list(extra))} lists nodes that are not members ({_union(extra)}). Start and add "
+            "them if they are new, or delete them from the list if they were removed"
+        )
+        yield Problem("peers", "today", text, "cluster.peers", action="add the nodes, or update the list")
+
+
+def _union(names: Mapping[str, set[str]]) -> str:
+    return listed(sorted({name for some in names.values() for name in some}))
+
+
+def _of_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
+    ready = [str(node["id"]) for node in newcomers(status) if node["reachable"]]
+    if ready:
+        text = f"{listed(ready)} wait{'s' if len(ready) == 1 else ''} to be added to the cluster"
+        yield Problem(
+            "waiting", "today", text, ready[0], action="add it" if len(ready) == 1 else "add them", command=_add(status)
+        )
+    for node in newcomers(status):
+        if not node["reachable"]:
+            text = (
+                f"{node['id']} waits to be added, but says that it listens at {node['peer']}, where it cannot be reached: "
+                f"{why(node['reason'])}"
+            )
+            yield Problem("waiting", "today", text, node["id"], action="correct its cluster.peers", command=LOOK)
+
+
+def _add(status: Mapping[str, Any]) -> str:
+    """The command that adds who waits, if anybody does."""
+    ready = [node["id"] for node in newcomers(status) if node["reachable"]]
+    return typed("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD
+
+
+def _advice_when_down(node: Node, others: _Others) -> tuple[str, str]:
+    """Return the action and the command for an unreachable node.
+
+    Removing, replacing and restoring all give up the node's data directory, so each is offered with its condition.
+    """
+    name, kind = node["id"], others.refusal_kind(node)
+    remove = typed("tq cluster remove {}", name)
+    if others.connected_to(name):
+        return "check its load and the network", LOOK
+    if kind == RefusalKind.DUPLICATE:
+        return "stop the second broker, and start the real one", LOOK
+    if _is(node, "votes") and not others.have_majority:
+        return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE
+    if kind == RefusalKind.EMPTY:
+        return "mount its disk. Only if the disk is permanently lost, replace it", typed("tq cluster add {}", name)
+    if _is(node, "votes") and others.spares:
+        return f"start it. If it is permanently lost, let {others.spares[0]} replace it", remove
+    if _follows(node) or (_is(node, "votes") and others.can_spare):
+        return "start it. If it is permanently lost, remove it", remove
+    if _is(node, "votes") and not others.is_alone:
+        return "start it. If it is permanently lost, add a replacement", others.add
+    return "start its broker or its machine", LOOK
+
+
+def vote_condition(status: Mapping[str, Any], node: Node) -> str:
+    """Return what a joining node is waiting for before it becomes a voter, as a clause that follows "when"."""
+    return _vote_condition(node, _Others.of(status))
+
+
+def _vote_condition(node: Node, others: _Others) -> str:
+    if others.away:
+        return f"{listed(others.away)} can be reached, or was removed"
+    if node.get("copy"):
+        return f"it is up to date ({copied(node)})"
+    partners = [other for other in others.nodes if _is(other, "joins") and other["id"] != node["id"]]
+    late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
+    if late and len(late) == len(partners):
+        verb = "is" if len(late) == 1 else "are"
+        return f"{listed(late)} {verb} reachable and up to date too, because voters are added in pairs"
+    return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
+
+
+def _of_node(node: Node, others: _Others) -> list[Problem]:
+    found: list[Problem] = []
+
+    def tell(code: str, urgency: Urgency, text: str, action: str = "", command: str = LOOK) -> None:
+        found.append(Problem(code, urgency, text, node["id"], action=action, command=command))
+
+    copy = node.get("copy") or {}
+    if is_down(node):
+        text = f"cannot be reached: {why(node.get('reason'))}"
+        if witnesses := others.connected_to(node["id"]):
+            text += f", although it is still connected to {listed(witnesses)}"
+        tell("node_down", "today" if _follows(node) else "now", text, *_advice_when_down(node, others))
+        return found
+    if copy.get("is_slow") and node.get("snapshot") != "installs":
+        text = (
+            f"cannot catch up: it receives {_speed(copy['bytes_per_s'])}, and the log grows by "
+            f"{_speed(copy['log_bytes_per_s'])}"
+        )
+        if _follows(node):
+            remove = typed("tq cluster remove {}", node["id"])
+            tell("slow_copy", "today", text, "give it a faster disk or link, or remove it", remove)
+        else:
+            tell("slow_copy", "today", text, "give it a faster disk or link")
+    elif _is(node, "joins") or (node.get("joining") and node.get("standing") is None):
+        text = f"has no vote yet, so it does not count: it becomes a voter when {_vote_condition(node, others)}"
+        tell("joining", "today", text)
+    if node.get("disk_is_low"):
+        text = "its disk is nearly full: submissions are refused if it leads, or if a majority has no room"
+        tell("disk", "now", text, "make room: tq purge, or a larger disk")
+    if node.get("snapshot_refused"):
+        text = f"needs a snapshot and has no room for it, so it stays behind: {node['snapshot_refused']}"
+        tell("snapshot", "now", text, "make room on its disk")
+    if node.get("clock") == "far":
+        tell("clock", "now", "its clock is wrong, so it does not lead: set it", "set its clock")
+    elif node.get("clock") == "warn":
+        tell("clock", "today", "its clock differs from those of the others", "set its clock")
+    if (node.get("raft") or {}).get("election_is_short") and not others.is_alone:
+        text = 'its disk is slow for the election time-out: use profile = "default", or a faster disk'
+        tell("slow_disk", "today", text)
+    for warning in node.get("warnings") or []:
+        tell("warning", "today", warning)
+    for peer, way in sorted((node.get("peers") or {}).items()):
+        if others.are_up.get(peer) is False:
+            continue
+        if way.get("refused"):
+            tell("refused", "now", f"refuses {peer}: {way['refused']}")
+        elif way.get("reachable") is False and peer in others.are_up:
+            tell("cut_off", "now", f"cannot reach {peer}: {why(way.get('reason'))}", "look at the network between them")
+    return found

@@ -1,0 +1,1 @@
+"""The Raft log and the other persistent Raft state on disk."""

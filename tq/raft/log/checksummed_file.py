@@ -1,0 +1,51 @@
+"""Small files that are replaced as a whole, and know whether they are whole: magic, CRC-32C, body."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from crc32c import crc32c
+
+from tq import limits
+from tq.system import Disk
+
+HEAD_BYTES: Final = 8
+FILE_BYTES_MAX: Final = 64 * limits.KIB
+TEMPORARY_SUFFIX: Final = ".new"
+
+
+def sealed(magic: bytes, body: bytes) -> bytes:
+    return magic + crc32c(body).to_bytes(4) + body
+
+
+def opened(magic: bytes, data: bytes) -> bytes:
+    """The body. Raises ValueError."""
+    if data[:4] != magic or int.from_bytes(data[4:HEAD_BYTES]) != crc32c(data[HEAD_BYTES:]):
+        raise ValueError("its checksum does not hold")
+    return data[HEAD_BYTES:]
+
+
+def read(disk: Disk, name: str) -> bytes | None:
+    """None: there is none. Raises OSError."""
+    if not disk.exists(name):
+        return None
+    file = disk.open(name)
+    try:
+        return file.read(0, FILE_BYTES_MAX)
+    finally:
+        file.close()
+
+
+def replace(disk: Disk, name: str, data: bytes) -> None:
+    """Durable when this returns; a stop in between leaves the old file. Raises OSError."""
+    temporary = name + TEMPORARY_SUFFIX
+    if disk.exists(temporary):
+        disk.remove(temporary)
+    file = disk.open(temporary, create=True)
+    try:
+        file.append(data)
+        file.sync()
+    finally:
+        file.close()
+    disk.rename(temporary, name)
+    disk.sync_directory()

@@ -1,0 +1,614 @@
+"""Who a data directory belongs to, and how a group comes to be out of empty ones.
+
+Theory. A node that lost its disk and comes back empty has forgotten its votes and what it acknowledged. Under its old
+name it could help to elect a leader that lacks committed entries. So a name is not enough: each data directory draws an
+*incarnation* when it is made, and a group knows its members by both.
+
+A group forms once, in two steps. *Promised*: a node has heard of every other one on the list; it computes the *cluster
+id* out of all names and incarnations, stores it, and from there on takes no other node under these names. *Formed*: it
+has heard the same id from every other one; it stores that too, and may vote. So when the first vote is given, all disks
+hold the promise, and a disk that is lost from there on is missed by each of the others.
+
+A data directory that is lost is replaced by one that **joins** (``begin_joining``, ``finish_joining``): another
+incarnation under the old name, which the log admits (voting.py). Until it knows which entry did, it may not start. Then
+it starts without a list of voters, votes for nobody but by the log's leave, and tells everybody the entry, so that a
+node whose log does not have it yet hears it all the same. An older copy of a directory is told from it by its marks
+(marks.py).
+
+An empty directory that meets a formed group **waits** to be added to it (broker/joining.py). It stores which group
+that is, and from there on forms no other, whoever comes: perhaps the disk of the first member is only not mounted.
+
+**An empty node never founds a second cluster knowingly.** When a peer introduces itself with a cluster id, the node
+stores that id (other_clusters.py) before it answers, and from then on promises no other id. A cluster id is a hash of
+the founders' incarnations, so only a real founder can still promise it. Founding needs every listed node, so one node
+that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise when an unlisted node
+of another cluster contacts it. That is safe because it has never voted. To give existing members time to connect, a
+node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be detected, so
+``cluster.bootstrap`` can forbid founding altogether.
+
+**A node among foreign peers rejects clients.** A node that was once started alone has a cluster of its own. If at least
+as many of its configured peers belong to another cluster as to its own, it has a *conflict* (``conflicting_peers``) and
+its owner does not serve clients. Two single nodes that list each other both wait, because neither can tell whose data
+matters. A larger cluster is not stopped by one such node.
+
+A group may form around one directory that was **restored** from a backup (``begin_restoring``, ``finish_restoring``):
+its log begins behind an entry, and it says which. The others join there, as if that entry had admitted them, so that
+nobody is elected who lacks the restored state. It promises last, when all others have said that they join: a version
+that does not know of this would begin an empty log. A restore is an operator's decision to replace the old cluster, so
+neither a stored contact nor ``cluster.bootstrap`` prevents it. Only a contact since this process started does.
+
+Rules
+- The identity is durable before this node says anything of it to others.
+- A node that is not formed gives no vote and stands in no election: its owner does not run Raft before ``is_formed``.
+- A node that has promised refuses every node that is not the member it knows: of another group, with another list, or
+  under another incarnation (a new disk). That one is told, and stays outside until an operator replaces it.
+- A group of one is formed at once.
+- A directory that has had a log says so, before the node votes or acknowledges anything. If the log is gone and the
+  identity is not, as when a folder of it was removed, it does not start: it would have forgotten what it promised.
+
+Rejected: the id minted by the first leader's entry (a node is wiped between its vote and that entry, and nobody can
+tell); forming with a majority (the missing ones' incarnations are unknown, so a wiped one could vote again); one step
+(one has formed and acknowledged with a second, that second is wiped, and it forms another group with the third, which
+had not formed yet).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Collection
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.errors import ConfigError, DataDamaged, InternalError, StorageFailed
+from tq.model import cbor
+from tq.raft.log import checksummed_file, damage_messages
+from tq.raft.log.damage_messages import (
+    KEEP,
+    REBUILD,
+    emptied_text,
+    forgotten_text,
+    lost_text,
+    others_text,
+    removed_text,
+)
+from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
+from tq.raft.log.voter_lists import PATH as MEMBERS_PATH
+from tq.raft.log.voter_lists import Admission, Members, Voters
+from tq.raft.membership import removal_marker
+from tq.raft.membership.other_clusters import Contact, OtherClusters
+from tq.raft.membership.rollback_detection import MarkBook
+from tq.raft.transport.peer_connection import Ident
+from tq.system import Disk, Random
+
+FILE_NAME: Final = "identity"
+TEMPORARY_NAME: Final = FILE_NAME + checksummed_file.TEMPORARY_SUFFIX
+ASIDE: Final = re.compile(r"lost-([0-9]+)")
+"""Folders with what was in the data directory before it began anew."""
+MAGIC: Final = b"tqID"
+FORMAT: Final = 1
+FORMAT_JOINS: Final = 2
+FORMAT_RESTORED: Final = 3  # until the group is formed; then all of its directories join
+JOINS_ONLY: Final = (4, 6, 8, 9, 10)
+"""With so many nodes in its configuration a node may be added to a cluster, but they form none."""
+FORMED_WITH_LOG: Final = 2
+"""In the place of "formed". Released versions take it for true and keep it as it is, so there is a way back to them."""
+
+
+@attrs.frozen
+class Record:
+    """What the file holds. cluster_id and members (id -> incarnation, this node's too): None before the promise.
+
+    joins: the directory was added to a group, takes the place of a lost one, or was empty when the group formed around
+    a restored one. With a cluster_id and no members it waits to be added.
+    admitted_index: of the entry that says so; 0: not known yet. is_restored: the log begins behind
+    that entry; 0: the restore was cut short. has_log: there was one in the directory."""
+
+    node_id: str
+    incarnation: bytes
+    cluster_id: bytes | None = None
+    members: dict[str, bytes] | None = None
+    is_formed: bool = False
+    joins: bool = False
+    admitted_index: int = 0
+    is_restored: bool = False
+    has_log: bool = False
+
+    def encode(self) -> bytes:
+        formed = FORMED_WITH_LOG if self.has_log else self.is_formed
+        fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
+        format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINS if self.joins else FORMAT
+        body = cbor.dumps([format_, *fields] if format_ == FORMAT else [format_, *fields, self.admitted_index])
+        return checksummed_file.sealed(MAGIC, body)
+
+    @property
+    def waits(self) -> bool:
+        """To be added to a cluster."""
+        return self.cluster_id is not None and self.members is None
+
+    @staticmethod
+    def decode(data: bytes) -> Record:
+        """Raises ValueError."""
+        format_, *fields = cbor.loads(checksummed_file.opened(MAGIC, data))
+        if format_ not in (FORMAT, FORMAT_JOINS, FORMAT_RESTORED):
+            raise ValueError(f"it has format {format_}, this version reads {FORMAT} to {FORMAT_RESTORED}")
+        node_id, incarnation, cluster_id, members, formed, *admitted = fields
+        return Record(
+            node_id, incarnation, cluster_id, members, bool(formed), joins=format_ == FORMAT_JOINS,
+            admitted_index=admitted[0] if admitted else 0, is_restored=format_ == FORMAT_RESTORED,
+            has_log=formed == FORMED_WITH_LOG,
+        )  # fmt: skip
+
+
+class Identity:
+    """
+    Args:
+        peers: ids of all nodes of the group, this one among them or not.
+        has_journal: whether the directory holds a journal already.
+        may_bootstrap: whether an empty directory may found a cluster (``cluster.bootstrap``).
+        waits_for_contact: promise nothing until ``end_contact_wait`` is called. A node without peers ignores this.
+
+    Attributes:
+        refusal: (name, incarnation, index of the entry that admitted it) -> why the log rules that out,
+            or None. Set while there is a log to ask.
+        belongs: whether a name is a member's, by the log. Set with ``refusal``.
+        is_gone: (name, index of the entry that admitted it) -> whether it was removed, and that is committed. Set with
+            ``refusal``.
+        began_anew: files of an earlier life were put aside here.
+        on_change: called when ``ident`` says something else, or the group is formed: all others must be told.
+        on_conflict_change: called when ``conflicting_peers`` may return something else.
+        was_added: since this node started. What members said to it before was not judged as theirs.
+
+    Raises:
+        ConfigError: the directory belongs to a node of another name, or the group to other members; or the node has no
+            peers and may not found a cluster.
+        DataDamaged, StorageFailed: of the file.
+    """
+
+    def __init__(
+        self, disk: Disk, random: Random, *, node_id: str, peers: list[str], has_journal: bool,
+        may_bootstrap: bool = True, waits_for_contact: bool = False,
+    ) -> None:  # fmt: skip
+        self._disk = disk
+        self._ids = sorted({node_id, *peers})
+        self._may_bootstrap = may_bootstrap
+        self._waits_for_contact = waits_for_contact and len(self._ids) > 1
+        self._other_clusters = OtherClusters(disk)
+        self._unlisted_member: str | None = None  # of an existing cluster; it made contact since this process started
+        self._seen: dict[str, bytes] = {}  # incarnations, before the promise
+        self._told: dict[str, bytes] = {}  # what others have promised, before we have
+        self._restored: dict[str, int] = {}  # others that were, before the promise, and where their logs begin
+        self._confirmed: set[str] = set()  # promised what we promised
+        try:
+            record = _read(disk)
+            if record is None:
+                if has_journal:
+                    raise DataDamaged(
+                        f"{FILE_NAME} is missing, although there is a journal beside it; restore the file, or run "
+                        f"{REBUILD}"
+                    )
+                if len(self._ids) == 1 and not may_bootstrap:  # leave the directory empty, as `tq restore` needs it
+                    raise ConfigError(damage_messages.no_bootstrap_text(node_id))
+                record = Record(node_id, random.bytes(limits.ID_BYTES))
+                _write(disk, record)
+        except OSError as error:
+            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        if record.has_log and not has_journal:
+            raise DataDamaged(forgotten_text(JOURNAL_DIRECTORY))
+        if record.node_id != node_id:
+            raise ConfigError(others_text(node_id, record.node_id))
+        if record.members is not None and not record.is_formed and sorted(record.members) != self._ids:
+            raise ConfigError(
+                f"cluster.peers lists {', '.join(self._ids)}, but {', '.join(sorted(record.members))} are about to form "
+                "the cluster. List those nodes, or move their data directories aside to start again"
+            )
+        if record.joins and record.cluster_id is None:
+            raise ConfigError(
+                f"the data directory is being rebuilt, and the cluster has not admitted it yet: run {REBUILD}. "
+                "If `tq restore` was interrupted instead, run that again"
+            )
+        if record.is_restored and not record.admitted_index:
+            raise ConfigError("a restore into the data directory was interrupted: run tq restore again")
+        if record.is_restored and len(self._ids) in JOINS_ONLY:
+            raise ConfigError(
+                f"cluster.peers lists {len(self._ids)} nodes, but 1, 3, 5 or 7 begin a cluster with what was restored: list "
+                "one less on each of them, and add that one later, with tq cluster add"
+            )
+        self.refusal: Callable[[str, bytes, int], str | None] | None = None
+        self.belongs: Callable[[str], bool] | None = None
+        self.is_gone: Callable[[str, int], bool] | None = None
+        self.on_change: Callable[[], None] | None = None
+        self.on_conflict_change: Callable[[], None] | None = None
+        self.began_anew = any(map(ASIDE.fullmatch, disk.list()))
+        self.was_added = False
+        self._record = record
+        self._marks = MarkBook(disk, random) if len({*self._ids, *(record.members or ())}) > 1 else None
+        self._seen[node_id] = record.incarnation
+        self._confirmed.add(node_id)
+        self._advance()
+        if len(self._ids) == 1 and not self.is_formed:
+            raise ConfigError(self.obstacle or damage_messages.needs_peers_text(node_id))
+
+    @property
+    def cluster_id(self) -> bytes | None:
+        return self._record.cluster_id
+
+    @property
+    def is_formed(self) -> bool:
+        """This node may vote."""
+        return self._record.is_formed
+
+    @property
+    def waits_to_be_added(self) -> bool:
+        """To a cluster that is there, whether it has met that one yet or not."""
+        return not self.is_formed and (self._record.waits or len(self._ids) in JOINS_ONLY)
+
+    @property
+    def joins(self) -> bool:
+        """This directory takes the place of a lost one: it votes when the log says so."""
+        return self._record.joins
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this node has learned that it was removed from its cluster. Raises StorageFailed."""
+        return removal_marker.is_stored(self._disk, self._record.incarnation)
+
+    def set_removed(self, *, is_removed: bool) -> None:
+        """Store ``is_removed`` durably. Raises StorageFailed."""
+        removal_marker.store(self._disk, self._record.incarnation, is_removed=is_removed)
+
+    def begin_log(self) -> None:
+        """There is one from now on; before it, this node gives no vote and acknowledges nothing."""
+        if not self._record.has_log:
+            self._write(attrs.evolve(self._record, has_log=True))
+
+    @property
+    def members(self) -> dict[str, bytes]:
+        """Their incarnations as they were known when the group was formed, or this node was admitted."""
+        return dict(self._record.members or {})
+
+    @property
+    def waits_for(self) -> list[str]:
+        """Nodes that must be heard of, again or for the first time, before the group is formed."""
+        if self.is_formed or self.waits_to_be_added:
+            return []
+        if self._record.cluster_id is not None:
+            return [id for id in self._ids if id not in self._confirmed]
+        heard = self._told if self._record.is_restored else self._seen
+        return [id for id in self._ids if id not in heard and id != self._record.node_id]
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why this node will not form a cluster with its peers, and what to do. None if waiting is enough."""
+        record, contact = self._record, self._other_clusters.contact
+        if record.cluster_id is not None:
+            return None
+        if self._is_restoring:
+            listed = (id for id, told in self._told.items() if told != cluster_id_of(self._seen) and not self.waits_for)
+            member = self._unlisted_member or next(listed, None)
+            return None if member is None else damage_messages.restore_blocked_text(record.node_id, member)
+        if contact is not None:
+            is_decided = contact.node_id not in self._ids or not self.waits_for
+            if is_decided and contact.cluster_id != cluster_id_of(self._seen):
+                return damage_messages.contacted_text(record.node_id, contact.node_id, contact.cluster_id)
+        return None if self._may_bootstrap else damage_messages.no_bootstrap_text(record.node_id)
+
+    def end_contact_wait(self) -> None:
+        """Allow the promise: members of an existing cluster have had time to connect. Raises StorageFailed."""
+        self._waits_for_contact = False
+        self._advance()
+
+    def peers_to_check(self, members: Collection[str]) -> list[str]:
+        """Return the configured peers outside this node's cluster, if there are enough of them for a conflict.
+
+        ``members`` are the members according to the log. Former members do not count as outside, because an outdated
+        ``cluster.peers`` still lists them after their machines were reused.
+        """
+        own = {self._record.node_id, *members, *self.members}
+        outside = [id for id in self._ids if id not in own]
+        return outside if 2 * len(outside) >= len(self._ids) else []
+
+    def conflicting_peers(self, members: Collection[str]) -> list[str]:
+        """Return the configured peers of another cluster, if they are at least as many as those of this cluster."""
+        outside = self.peers_to_check(members)
+        foreign = [id for id in outside if id in self._other_clusters.foreign_peers]
+        return foreign if len(foreign) >= len(self._ids) - len(outside) else []
+
+    def rejected_by(self, peer: str, reason: str) -> None:
+        """Record that ``peer`` rejected this node. A peer of another cluster does so before it introduces itself."""
+        if damage_messages.is_other_cluster(self._record.node_id, peer, reason):
+            self._note_peer(peer, is_foreign=True)
+
+    def ident(self) -> Ident:
+        record = self._record
+        marks = None if self._marks is None else self._marks.own
+        return Ident(
+            None if record.waits else record.cluster_id,
+            record.node_id,
+            record.incarnation,
+            "",
+            record.admitted_index,
+            marks,
+        )
+
+    def draw_mark(self) -> None:
+        """Now and then: an older copy of the directory is told from it by the marks
+        that it lacks. Tell it to the others."""
+        if self._marks is not None:
+            self._marks.draw()
+
+    def judge(self, ident: Ident) -> str | None:
+        """Why the node behind ``ident`` is refused, or None."""
+        if ident.node_id == self._record.node_id:
+            return f"{ident.node_id} is this node's own id: two nodes are configured with the same node.id"
+        self._note_cluster(ident)
+        if not self._is_known(ident) or self._record.waits:
+            return self._judge_stranger(ident)
+        if ident.incarnation is None:
+            return f"{ident.node_id} names no incarnation"
+        if self._record.cluster_id is None:
+            for heard in (self._seen, self._told, self._restored):
+                heard.pop(ident.node_id, None)
+            refusal = self._judge_founder(ident)
+            if refusal is not None:
+                return refusal
+            self._seen[ident.node_id] = ident.incarnation
+            if ident.cluster_id is not None:
+                self._told[ident.node_id] = ident.cluster_id
+            self._advance()
+        if self._record.cluster_id is None:
+            return None
+        refusal = self._judge_member(ident)
+        if refusal is None and ident.cluster_id is not None and not self.is_formed:
+            self._confirmed.add(ident.node_id)
+            self._advance()
+        if refusal is None and ident.marks is not None and self._marks is not None:
+            return self._marks.judge(ident.node_id, ident.incarnation, ident.marks)
+        return refusal
+
+    # ---- inside -----------------------------------------------------------------------------------
+
+    @property
+    def _is_restoring(self) -> bool:
+        """Whether this directory, or that of a listed peer, was restored. Only meaningful before the promise."""
+        return self._record.is_restored or bool(self._restored)
+
+    def _note_cluster(self, ident: Ident) -> None:
+        """Store what an introduction reveals about other clusters."""
+        record, is_listed = self._record, ident.node_id in self._ids
+        if self.is_formed:
+            self._note_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
+            return
+        if ident.cluster_id is None or ident.cluster_id == record.cluster_id or record.joins:
+            return
+        if not is_listed:
+            self._unlisted_member = ident.node_id
+        # A listed peer may only be ahead of this node in founding. An unlisted one is proof, so it takes precedence.
+        known = self._other_clusters.contact
+        is_news = known is None or (known.node_id in self._ids and not is_listed)
+        if is_news and not record.is_restored:
+            self._other_clusters.set_contact(Contact(ident.node_id, ident.cluster_id))
+            self._withdraw_promise()
+
+    def _note_peer(self, peer: str, *, is_foreign: bool) -> None:
+        is_candidate = self.is_formed and peer in self._ids and peer not in self.members
+        if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
+            self._other_clusters.set_foreign(peer, is_foreign=is_foreign)
+            if self.on_conflict_change is not None:
+                self.on_conflict_change()
+
+    def _withdraw_promise(self) -> None:
+        """Take back a promise to found a cluster if an unlisted node has shown that another cluster exists."""
+        record, contact = self._record, self._other_clusters.contact
+        is_founding = record.members is not None and not (record.is_formed or record.joins or record.is_restored)
+        if is_founding and contact is not None and contact.node_id not in self._ids:
+            self._confirmed = {record.node_id}
+            self._store(Record(record.node_id, record.incarnation))
+
+    def _is_known(self, ident: Ident) -> bool:
+        """Who has been admitted says so, and may be ahead of our log. A list that is not committed removes nobody."""
+        if not self.is_formed:
+            return ident.node_id in self._ids
+        is_ours = ident.cluster_id == self._record.cluster_id
+        if is_ours and ident.admitted_index:
+            return not self._was_removed(ident)
+        if self.belongs is None:
+            return ident.node_id in self.members
+        return self.belongs(ident.node_id) or (is_ours and not self._was_removed(ident))
+
+    def _was_removed(self, ident: Ident) -> bool:
+        return self.is_gone is not None and self.is_gone(ident.node_id, ident.admitted_index)
+
+    def _judge_stranger(self, ident: Ident) -> str | None:
+        """A new node may knock at a cluster, and be called by it. What else they say is for nobody."""
+        record, is_new = self._record, ident.cluster_id is None
+        if record.waits:
+            if is_new or ident.cluster_id == record.cluster_id:
+                return None
+            return (
+                f"{ident.node_id} belongs to another cluster than the one that {record.node_id} waits for. To add "
+                f"{record.node_id} to the cluster of {ident.node_id}, move the data directory of {record.node_id} "
+                "aside and restart its broker"
+            )
+        if self.is_formed:
+            if is_new:
+                return None
+            if ident.cluster_id == record.cluster_id:
+                if self._was_removed(ident):
+                    return removed_text(ident.node_id)
+                return f"{ident.node_id} was removed from the cluster, as far as {record.node_id} knows"
+            return damage_messages.other_data_text(ident.node_id)
+        if record.cluster_id is None and not is_new:
+            return None
+        return f"{ident.node_id} is not in cluster.peers of {record.node_id}"
+
+    def _judge_founder(self, ident: Ident) -> str | None:
+        """Before the promise: one directory may be restored, and the others must know of it."""
+        record = self._record
+        if ident.cluster_id is None and ident.admitted_index:
+            restored = sorted([record.node_id] if record.is_restored else self._restored)
+            if restored:
+                return (
+                    f"{restored[0]} and {ident.node_id} were both restored from a backup, but only one node of a "
+                    "cluster may be. Choose one, move the data directory of the other aside, and restart its broker"
+                )
+            self._restored[ident.node_id] = ident.admitted_index
+        elif ident.cluster_id is not None and record.is_restored and ident.admitted_index != record.admitted_index:
+            return (
+                f"{ident.node_id} does not join the cluster that is restored on {record.node_id}: it belongs to another one, or its"
+                " version of tq is too old. Stop it, move its data directory aside, and start it with this version."
+                " Keep that directory: it may hold tasks that the restored state lacks"
+            )
+        return None
+
+    def _judge_member(self, ident: Ident) -> str | None:
+        record = self._record
+        assert record.members is not None
+        if ident.cluster_id is not None and ident.cluster_id != record.cluster_id:
+            return damage_messages.other_cluster_text(ident.node_id, record.node_id)
+        assert ident.incarnation is not None
+        refusal = None
+        if self.refusal is not None:
+            refusal = self.refusal(ident.node_id, ident.incarnation, ident.admitted_index)
+            if refusal is not None and ident.cluster_id is None:
+                is_restored = ident.admitted_index > 0
+                refusal = lost_text(ident.node_id) if is_restored else emptied_text(ident.node_id)
+        elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
+            refusal = lost_text(ident.node_id)
+        return None if refusal is None else f"{refusal}. {KEEP}"
+
+    def is_ruled_out(self, ident: Ident) -> bool:
+        """Whether who was let in once would be refused now."""
+        if self._record.cluster_id is None:
+            return False
+        return (ident.cluster_id is not None and self._was_removed(ident)) or self._judge_member(ident) is not None
+
+    def _advance(self) -> None:
+        """Promise, or form, if there is nobody left to hear of."""
+        if self.waits_to_be_added:
+            return
+        self._withdraw_promise()  # the process may have stopped right after it stored the contact
+        may_promise = not self._waits_for_contact and self.obstacle is None
+        if self._record.cluster_id is None and not self.waits_for and may_promise:
+            cluster_id = cluster_id_of(self._seen)
+            if all(told == cluster_id for told in self._told.values()):  # else they know us by another disk
+                promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._seen))
+                for index in self._restored.values():
+                    promise = attrs.evolve(promise, joins=True, admitted_index=index)
+                self._store(promise)
+        if self._record.cluster_id is not None and not self.is_formed and not self.waits_for:
+            if self._record.is_restored:
+                self._admit_all()
+            self._store(attrs.evolve(self._record, is_formed=True))
+
+    def wait_for(self, cluster_id: bytes) -> None:
+        """A cluster that is there has this node wait to be added. Raises StorageFailed."""
+        if self._record.cluster_id is None:
+            self._store(attrs.evolve(self._record, cluster_id=cluster_id, joins=True))
+
+    def take_place(self, cluster_id: bytes, voters: Voters, index: int) -> None:
+        """Entry ``index`` of that cluster's log adds this directory. voters: the last list that is committed there; the
+        log may take its time to come, and the others must be found meanwhile. Raises StorageFailed."""
+        record = self._record
+        members = {id: seat.incarnation for id, seat in voters.admitted.items()}
+        is_free = record.members is None and record.cluster_id in (None, cluster_id)
+        if not is_free or members.get(record.node_id) != record.incarnation:
+            return  # it is late, or meant for another directory
+        self._keep_members(voters)
+        self.was_added = True
+        record = attrs.evolve(record, cluster_id=cluster_id, members=members, joins=True, admitted_index=index)
+        self._store(attrs.evolve(record, is_formed=True))
+
+    def _keep_members(self, voters: Voters) -> None:
+        try:
+            self._disk.make_directory(JOURNAL_DIRECTORY)
+            self._disk.sync_directory()
+            Members(self._disk, None, []).store(voters)
+        except OSError as error:
+            raise StorageFailed(f"{MEMBERS_PATH}: {error.strerror or error}") from error
+
+    def _admit_all(self) -> None:
+        """The restored log begins with a list of the voters: the others have no other way to know that they vote."""
+        record = self._record
+        seats = {id: Admission(incarnation, record.admitted_index) for id, incarnation in self.members.items()}
+        self._keep_members(Voters(record.admitted_index, tuple(self._ids), seats))
+        self._record = attrs.evolve(record, is_restored=False, joins=True)
+
+    def _store(self, record: Record) -> None:
+        self._write(record)
+        if self.on_change is not None:
+            self.on_change()
+
+    def _write(self, record: Record) -> None:
+        try:
+            _write(self._disk, record)
+        except OSError as error:
+            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        self._record = record
+        if record.is_formed:
+            self._other_clusters.set_contact(None)
+
+
+def peek(disk: Disk) -> Record | None:
+    """What the file says; None: there is none, or none that can be read. Raises OSError."""
+    try:
+        return _read(disk)
+    except DataDamaged:
+        return None
+
+
+def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> bytes:
+    """From now on the directory has another incarnation, which is returned. It waits to be added to that cluster; None:
+    no process starts on it before ``finish_joining``. Again: it stays the same. Raises OSError."""
+    record = peek(disk)
+    new = Record(node_id, random.bytes(limits.ID_BYTES), cluster_id, joins=True)
+    if record is None or attrs.evolve(record, incarnation=new.incarnation) != new:
+        record = new
+        _write(disk, record)
+    return record.incarnation
+
+
+def finish_joining(disk: Disk, *, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:
+    """The log of the cluster admits it. Raises OSError."""
+    record = peek(disk)
+    if record is None or not record.joins or members.get(record.node_id) != record.incarnation:
+        raise InternalError("that directory is not the one that was admitted")
+    _write(
+        disk,
+        attrs.evolve(record, cluster_id=cluster_id, members=members, is_formed=True, admitted_index=admitted_index),
+    )
+
+
+def begin_restoring(disk: Disk, random: Random, node_id: str) -> None:
+    """Store and journal are about to be made from a backup: no process starts on the directory before
+    ``finish_restoring``. Raises OSError."""
+    _write(disk, Record(node_id, random.bytes(limits.ID_BYTES), is_restored=True))
+
+
+def finish_restoring(disk: Disk, index: int) -> None:
+    """They are there, and begin behind entry ``index``. Raises OSError."""
+    record = peek(disk)
+    if record is None or not record.is_restored:
+        raise InternalError("that directory is not being restored")
+    _write(disk, attrs.evolve(record, admitted_index=index))
+
+
+def cluster_id_of(members: dict[str, bytes]) -> bytes:
+    """16 bytes that follow from the names and incarnations alone."""
+    return hashlib.sha256(cbor.dumps(sorted(members.items()))).digest()[: limits.ID_BYTES]
+
+
+def _read(disk: Disk) -> Record | None:
+    data = checksummed_file.read(disk, FILE_NAME)
+    if data is None:
+        return None
+    try:
+        return Record.decode(data)
+    except (ValueError, TypeError, IndexError) as error:
+        raise DataDamaged(f"{FILE_NAME}: {error}; restore the file from an exact copy, or run {REBUILD}") from error
+
+
+def _write(disk: Disk, record: Record) -> None:
+    checksummed_file.replace(disk, FILE_NAME, record.encode())

@@ -1,0 +1,79 @@
+"""What a node has learned about clusters that it does not belong to. identity.py has the rules that use it.
+
+The facts are stored because they must outlive a restart during which the other nodes are unreachable. They have a file
+of their own because older releases reject additional fields in the identity file. The file exists only while there is
+something to store.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from tq.errors import DataDamaged, StorageFailed
+from tq.model import cbor
+from tq.raft.log import checksummed_file
+from tq.system import Disk
+
+FILE_NAME: Final = "other-clusters"
+MAGIC: Final = b"tqOC"
+
+
+@attrs.frozen
+class Contact:
+    """A node that introduced itself with a cluster id while this node belonged to no cluster."""
+
+    node_id: str
+    cluster_id: bytes
+
+
+class OtherClusters:
+    """The stored facts. Every change is durable when its method returns.
+
+    Attributes:
+        contact: the node that proved that a cluster already exists, if any.
+        foreign_peers: configured peers that belonged to another cluster when they were last seen.
+
+    Raises:
+        DataDamaged: the file is corrupt.
+        StorageFailed: the file cannot be read or written.
+    """
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self.contact: Contact | None = None
+        self.foreign_peers: frozenset[str] = frozenset()
+        try:
+            data = checksummed_file.read(disk, FILE_NAME)
+            if data is not None:
+                contact, foreign_peers, *_ = cbor.loads(checksummed_file.opened(MAGIC, data))
+                self.contact = None if contact is None else Contact(*contact)
+                self.foreign_peers = frozenset(foreign_peers)
+        except OSError as error:
+            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        except (ValueError, TypeError) as error:
+            raise DataDamaged(
+                f"cannot read the file {FILE_NAME} in the data directory: {error}. It holds no tasks, but it records "
+                "that another cluster exists. Make sure that the nodes of that cluster are running, then delete the file"
+            ) from error
+
+    def set_contact(self, contact: Contact | None) -> None:
+        self._store(contact, self.foreign_peers)
+
+    def set_foreign(self, peer: str, *, is_foreign: bool) -> None:
+        self._store(self.contact, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
+
+    def _store(self, contact: Contact | None, foreign_peers: frozenset[str]) -> None:
+        if (contact, foreign_peers) == (self.contact, self.foreign_peers):
+            return
+        try:
+            if contact is None and not foreign_peers:
+                self._disk.remove(FILE_NAME)
+                self._disk.sync_directory()
+            else:
+                fields = [None if contact is None else [contact.node_id, contact.cluster_id], sorted(foreign_peers)]
+                checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.sealed(MAGIC, cbor.dumps(fields)))
+        except OSError as error:
+            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        self.contact, self.foreign_peers = contact, foreign_peers

@@ -1,0 +1,112 @@
+"""Whether a data directory is the latest of its node, or an older copy that somebody has put back.
+
+Theory. An older copy has forgotten votes and acknowledgements, as an empty directory has, and cannot be told from the
+right one by its incarnation. So a directory draws a *mark* each time that a broker starts on it, and now and then while
+one runs. It keeps the last ones and tells them to the other nodes, which remember them. A directory that goes on from
+there has the newest of them in its place; an older copy has none there, or another one that it has drawn since.
+
+Rules
+- A mark is on the disk before it is told, and what was heard is on the disk before anything else of that node counts.
+- Who tells the newest mark of an earlier time is refused, and no more: it may be a machine that was
+  rolled back with its memory, or word of an earlier life of the process, late. The directory that has
+  gone on since has that mark, too, and is heard.
+- Any other copy that was refused stays so, however often it is started: its own marks are remembered, too.
+- Nodes of the first release tell no marks, and are not judged. They cannot read another ``identity``, and a cluster may
+  go back to them, so marks have a file of their own.
+
+Rejected: a number alone (a copy that is started often enough overtakes it).
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import attrs
+
+from tq.errors import DataDamaged, StorageFailed
+from tq.model import cbor
+from tq.raft.log import checksummed_file
+from tq.raft.log.damage_messages import REBUILD, older_text
+from tq.raft.transport.rollback_tokens import MARK_BYTES, MARKS_MAX, Marks
+from tq.system import Disk, Random
+
+FILE_NAME: Final = "marks"
+MAGIC: Final = b"tqMK"
+FORMAT: Final = 1
+
+
+@attrs.frozen
+class Seen:
+    """Of another node: the marks of the directory that counts, and the newest of a copy that was refused, if there was
+    one. Empty: it was a mark of ``marks``, which is held against nobody."""
+
+    incarnation: bytes
+    marks: Marks
+    refused_number: int = 0
+    refused_mark: bytes = b""
+
+
+class MarkBook:
+    """Of one directory, and a mark is drawn for it at once. Raises DataDamaged, StorageFailed."""
+
+    def __init__(self, disk: Disk, random: Random) -> None:
+        self._disk = disk
+        self._random = random
+        self.own, self._seen = _read(disk) or (Marks(0, ()), {})
+        self.draw()
+
+    def draw(self) -> None:
+        """Another mark for this directory; tell it to the others."""
+        mark = self._random.bytes(MARK_BYTES)
+        self.own = Marks(self.own.number + 1, (mark, *self.own.drawn)[:MARKS_MAX])
+        self._write()
+
+    def judge(self, node_id: str, incarnation: bytes, marks: Marks) -> str | None:
+        """Why that directory is not the latest of its node, or None."""
+        seen = self._seen.get(node_id)
+        if seen is None or seen.incarnation != incarnation:
+            self._note(node_id, Seen(incarnation, marks))
+            return None
+        newest, known = marks.drawn[0], seen.marks
+        is_older = marks.number < known.number or marks.at(known.number) not in (None, known.drawn[0])
+        if is_older or (seen.refused_number and marks.at(seen.refused_number) == seen.refused_mark):
+            if known.at(marks.number) != newest:
+                self._note(node_id, attrs.evolve(seen, refused_number=marks.number, refused_mark=newest))
+            elif not seen.refused_number:
+                self._note(node_id, attrs.evolve(seen, refused_number=marks.number))
+            return older_text(node_id)
+        self._note(node_id, Seen(incarnation, marks))
+        return None
+
+    def _note(self, node_id: str, seen: Seen) -> None:
+        if self._seen.get(node_id) != seen:
+            self._seen[node_id] = seen
+            self._write()
+
+    def _write(self) -> None:
+        seen = {node_id: list(attrs.astuple(seen)) for node_id, seen in self._seen.items()}
+        body = cbor.dumps([FORMAT, self.own.number, list(self.own.drawn), seen])
+        try:
+            checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.sealed(MAGIC, body))
+        except OSError as error:
+            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+
+
+def _read(disk: Disk) -> tuple[Marks, dict[str, Seen]] | None:
+    try:
+        data = checksummed_file.read(disk, FILE_NAME)
+    except OSError as error:
+        raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+    if data is None:
+        return None
+    try:
+        fields: Any = cbor.loads(checksummed_file.opened(MAGIC, data))
+    except ValueError as error:
+        raise DataDamaged(f"{FILE_NAME}: {error}; check the disk, and run {REBUILD}") from error
+    if fields[0] != FORMAT:
+        raise DataDamaged(f"{FILE_NAME}: it has format {fields[0]}, this version reads {FORMAT}: upgrade")
+    _format, number, drawn, seen = fields
+    return Marks(number, tuple(drawn)), {
+        node_id: Seen(incarnation, Marks(told, tuple(marks)), *refused)
+        for node_id, (incarnation, (told, marks), *refused) in seen.items()
+    }

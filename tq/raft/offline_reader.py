@@ -1,0 +1,95 @@
+"""The log of a node that does not run, read as it is: all that is whole, committed or not. Nothing is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tq.errors import DataDamaged
+from tq.raft.log.damage_messages import damage_text
+from tq.raft.log.journal import FIRST_BASE_INDEX
+from tq.raft.log.records import RECORD_BYTES, BadHeader, Scan, scan_segment, synced_behind
+from tq.raft.log.recovery import goes_on_behind
+from tq.raft.log.segments import DIRECTORY, SEGMENT_SUFFIX
+from tq.raft.log.voter_lists import Members, Voters, decode, is_members
+from tq.raft.log.voter_lists import load as load_members
+from tq.raft.snapshots import SnapshotId
+from tq.system import Disk
+
+
+class StoredLog:
+    """
+    Args:
+        snapshot: one that was about to be installed. A log that has diverged from it counts as empty, as at a start.
+
+    Attributes:
+        last_index, last_term: of the last entry; what is behind it is missing, or not whole.
+        is_whole: nothing behind it was ever synced, as far as the files tell.
+
+    Raises OSError.
+    """
+
+    def __init__(self, disk: Disk, snapshot: SnapshotId | None = None) -> None:
+        self._disk = disk
+        self._segments: list[tuple[str, Scan]] = []
+        self.last_index, self.last_term = FIRST_BASE_INDEX, 0
+        self.is_whole = True
+        paths = [f"{DIRECTORY}/{name}" for name in disk.list(DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
+        if snapshot is not None and not goes_on_behind(disk, paths, snapshot.index, snapshot.term):
+            self.last_index, self.last_term = snapshot.index, snapshot.term
+            return
+        for path in paths:
+            self.is_whole = self._add(path, is_last=path == paths[-1])
+            if not self.is_whole:
+                break
+
+    @property
+    def base_index(self) -> int:
+        """The first entry comes behind this one."""
+        return self._segments[0][1].header.base_index if self._segments else self.last_index
+
+    def entries(self, above: int) -> Iterator[tuple[int, bytes]]:
+        """(index, what was proposed) behind entry ``above``; none if the log begins later. Raises OSError."""
+        for index, payload in self._payloads(max(above, FIRST_BASE_INDEX)):
+            yield index, b"" if is_members(payload) else payload[1:]
+
+    def members(self) -> Voters | None:
+        """The last list of members. Raises DataDamaged, OSError."""
+        lists = []
+        for path, scan in self._segments:
+            for index in scan.members:
+                try:
+                    lists.append(decode(next(self._payloads(index - 1))[1], index))
+                except ValueError as error:
+                    raise DataDamaged(damage_text(path, 0, f"entry {index} has no list of voters: {error}")) from error
+        return Members(self._disk, load_members(self._disk), lists).current
+
+    def _add(self, path: str, *, is_last: bool) -> bool:
+        """Whether the log may go on behind it."""
+        file = self._disk.open(path)
+        try:
+            scan = scan_segment(file)
+            if self._segments and scan.header.base_index != self.last_index:
+                return False
+            self._segments.append((path, scan))
+            self.last_index, self.last_term = scan.last_index, scan.last_term
+            return scan.end == scan.size or (is_last and synced_behind(file, scan) <= scan.last_index)
+        except BadHeader:
+            return False
+        finally:
+            file.close()
+
+    def _payloads(self, above: int) -> Iterator[tuple[int, bytes]]:
+        if not self._segments or self._segments[0][1].header.base_index > above:
+            return
+        for path, scan in self._segments:
+            if scan.last_index <= above:
+                continue
+            ends = [*scan.offsets[1:], scan.end]
+            file = self._disk.open(path)
+            try:
+                for index in range(max(above, scan.header.base_index) + 1, scan.last_index + 1):
+                    at = index - scan.header.base_index - 1
+                    start = scan.offsets[at] + RECORD_BYTES
+                    yield index, file.read(start, ends[at] - start)
+            finally:
+                file.close()

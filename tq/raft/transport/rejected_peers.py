@@ -1,0 +1,108 @@
+"""The nodes that this node currently rejects, and why.
+
+A rejected broker reconnects about once a second, so a rejection that is not repeated belongs to a broker that has
+stopped. It must then expire: the status would blame it on the member of the same name, and `tq cluster add` would
+replace that member's data directory with one that no longer exists.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from tq import limits
+from tq.model.enums import RefusalKind
+from tq.raft.transport.peer_connection import Ident
+from tq.system import Clock
+
+EXPIRY_MS: Final = 4 * limits.PEER_DIAL_MS_MAX
+"""Longer than two pauses between connection attempts, including jitter."""
+NODES_MAX: Final = 32
+"""A broker that has the cluster secret can connect under any name."""
+
+
+@attrs.define
+class Refusal:
+    """Consecutive rejections of one data directory. The times are monotonic.
+
+    Attributes:
+        is_duplicate: another directory of the same name was accepted and active after the first rejection.
+    """
+
+    ident: Ident
+    reason: str
+    first_ms: int
+    last_ms: int
+    is_duplicate: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the directory has no data. A restored directory has no cluster yet, but has a log index."""
+        return self.ident.cluster_id is None and not self.ident.admitted_index
+
+    @property
+    def kind(self) -> RefusalKind:
+        if not self.is_empty:
+            return RefusalKind.OTHER
+        return RefusalKind.DUPLICATE if self.is_duplicate else RefusalKind.EMPTY
+
+    @property
+    def text(self) -> str:
+        """The reason to show. For a duplicate it omits the usual advice to give up the member's directory."""
+        if self.kind is not RefusalKind.DUPLICATE:
+            return self.reason
+        name = self.ident.node_id
+        return (
+            f"a second broker uses the name {name} with an empty data directory. The real {name} was running at the "
+            "same time, so keep its data directory. Stop the second broker, or give it another node.id"
+        )
+
+
+class Refusals:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._by_node: dict[str, Refusal] = {}
+        self._last_reasons: dict[str, str] = {}
+
+    def current(self) -> dict[str, Refusal]:
+        """Return the rejections that have not expired, by node id."""
+        oldest_ms = self._clock.monotonic_ms() - EXPIRY_MS
+        self._by_node = {name: found for name, found in self._by_node.items() if found.last_ms > oldest_ms}
+        return self._by_node
+
+    def last_reason(self, name: str) -> str | None:
+        """Return why the node's latest connection was rejected, however long ago. Never base a change on this."""
+        return self._last_reasons.get(name)
+
+    def is_new(self, name: str, reason: str) -> bool:
+        """Return whether the node was not yet being rejected for this reason."""
+        found = self.current().get(name)
+        return found is None or found.reason != reason
+
+    def rejected(self, ident: Ident, reason: str, rival_heard_ms: int | None) -> None:
+        """Record a rejection.
+
+        Args:
+            rival_heard_ms: when data last arrived from another directory that is connected under the same name.
+        """
+        self._last_reasons[ident.node_id] = reason
+        if len(self._last_reasons) > NODES_MAX:
+            del self._last_reasons[next(iter(self._last_reasons))]
+        refusals, now_ms = self.current(), self._clock.monotonic_ms()
+        found = refusals.get(ident.node_id)
+        if found is None and len(refusals) >= NODES_MAX:
+            return
+        if found is None or found.ident.incarnation != ident.incarnation:
+            found = refusals[ident.node_id] = Refusal(ident, reason, now_ms, now_ms)
+        found.ident, found.reason, found.last_ms = ident, reason, now_ms
+        # An open connection alone proves nothing: it outlives a machine that lost power by several seconds.
+        found.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > found.first_ms
+
+    def accepted(self, ident: Ident) -> None:
+        """Forget the rejection of a node that has been accepted."""
+        self._last_reasons.pop(ident.node_id, None)
+        found = self._by_node.get(ident.node_id)
+        # An older copy of a directory passes the first check, and is rejected again when its marks arrive.
+        if found is not None and (ident.marks is not None or ident.incarnation != found.ident.incarnation):
+            del self._by_node[ident.node_id]

@@ -1,0 +1,284 @@
+"""The connections of a node to the others, over TCP: what peer_table.py decides, done with sockets and tasks."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import aclosing
+from ssl import SSLContext, SSLError
+
+import structlog
+import trio
+
+from tq import limits
+from tq.errors import Backpressure, ProtocolError
+from tq.raft.transport.accept_loop import accept
+from tq.raft.transport.peer_connection import Ident, Judge, Link
+from tq.raft.transport.peer_table import Connection, OnChange, OnGone, OnMessage, PeerTable
+from tq.raft.transport.preauth_throttle import AWAY_PAUSE_S, Measured, Patience, Strangers, Visit
+from tq.raft.transport.stream import Address, PeerStream, accepted, connect, told
+from tq.system import Clock, Random
+
+ACCEPTS_MAX = 16  # before the loop goes on
+FAREWELL_S = 0.5
+TELL_MS = 1_000
+
+OnRead = Callable[[], None]
+"""Called after the messages of one read."""
+
+
+class Writer:
+    """Sends what a link has to say where that arises, as far as the kernel takes it. Once it does not, ``run`` sends,
+    alone and in order, until nothing is left."""
+
+    def __init__(self, link: Link, stream: PeerStream) -> None:
+        self._link = link
+        self._stream = stream
+        self._unsent = b""
+        self._is_stuck = trio.Event()
+        self._sending = trio.Lock()
+
+    def flush(self) -> None:
+        """Never blocks. A broken connection is for ``run`` to find."""
+        while not self._unsent and not self._link.is_over and (data := self._link.data_to_send()):
+            try:
+                sent = self._stream.send_now(data)
+            except OSError:
+                sent = 0
+            self._unsent = data[sent:]
+        if self._unsent:
+            self._is_stuck.set()
+
+    async def run(self) -> None:
+        while True:
+            await self._is_stuck.wait()
+            self._is_stuck = trio.Event()
+            async with self._sending:
+                while self._unsent:
+                    await self._stream.send_all(self._unsent)
+                    self._unsent = b"" if self._link.is_over else self._link.data_to_send()
+
+    async def farewell(self, why: str) -> None:
+        last = self._link.farewell(why)
+        if last:
+            with trio.move_on_after(FAREWELL_S):
+                async with self._sending:
+                    unsent, self._unsent = self._unsent, b""
+                    await self._stream.send_all(unsent + last)
+
+
+class PeerTransport:
+    """
+    Args:
+        peers: where the others listen, by id. Later they may be said to listen elsewhere (``set_peers``); one that
+            is not found there is looked for here, too.
+        server_tls, client_tls: both or none.
+        me, judge, on_message, on_change, on_gone: see ``PeerTable``.
+
+    Attributes:
+        table: who is connected; what is sent goes there.
+    """
+
+    def __init__(
+        self, *, me: Callable[[], Ident], peers: Mapping[str, Address], secret: bytes, judge: Judge, on_message: OnMessage,
+        on_change: OnChange, on_gone: OnGone, on_read: OnRead = lambda: None, clock: Clock, random: Random,
+        server_tls: SSLContext | None = None, client_tls: SSLContext | None = None,
+    ) -> None:  # fmt: skip
+        assert (server_tls is None) == (client_tls is None)
+        self.table = PeerTable(
+            me=me, peers=peers, secret=secret, judge=judge, on_message=on_message, on_change=on_change, on_gone=on_gone,
+            stop=lambda peer: self._dialing[peer].cancel(), clock=clock, random=random,
+        )  # fmt: skip
+        self._peers = dict(peers)
+        self._first = dict(peers)
+        self._misses = dict.fromkeys(peers, 0)  # tries that found nobody; every other one goes to the first address
+        self._on_read = on_read
+        self._clock = clock
+        self._server_tls = server_tls
+        self._client_tls = client_tls
+        self._dialing = {peer: trio.CancelScope() for peer in peers}  # the pause, the try or the connection
+        self._nursery: trio.Nursery | None = None
+        self._strangers = Strangers()
+        self._next_tell_ms = 0
+        self._untold = 0  # ends of connections since the last that was told
+        self._log = structlog.get_logger("tq.peers")
+
+    def set_peers(self, peers: Mapping[str, Address]) -> None:
+        """Others belong to the group now, or listen elsewhere."""
+        before, self._peers = self._peers, dict(peers)
+        self.table.set_peers(peers)
+        for peer in before.keys() - peers.keys():
+            self._dialing[peer].cancel()
+        for peer, address in peers.items():
+            if peer in self._dialing:
+                if before.get(peer) != address:
+                    self._misses[peer] = 0
+                    self._dialing[peer].cancel()
+            else:
+                self._misses[peer] = 0
+                self._dialing[peer] = trio.CancelScope()
+                if self._nursery is not None:
+                    self._nursery.start_soon(self._dial, peer)
+
+    def use_tls(self, server: SSLContext, client: SSLContext) -> None:
+        """For connections from now on."""
+        self._server_tls, self._client_tls = server, client
+
+    async def run(self, *listeners: socket.socket) -> None:
+        """Until cancelled."""
+        patience = Patience(self._strangers, trio.current_time())
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            for peer in self._peers:
+                nursery.start_soon(self._dial, peer)
+            for listener in listeners:
+                nursery.start_soon(self._accept, listener, nursery, patience)
+
+    async def _accept(self, listener: socket.socket, nursery: trio.Nursery, patience: Patience) -> None:
+        while True:
+            is_away = False
+            for sock, address in await accept(listener, ACCEPTS_MAX):
+                visit = patience.visit(address.rpartition(":")[0], trio.current_time())
+                if visit is None:
+                    is_away = True
+                    sock.close()
+                    self._tell_end(address, "too many connect at once, and most of them are no nodes")
+                else:
+                    nursery.start_soon(self._serve, sock, address, patience, visit)
+            if is_away:
+                await trio.sleep(AWAY_PAUSE_S)
+
+    async def _dial(self, peer: str) -> None:
+        """As long as it belongs to the group."""
+        while peer in self._peers:
+            with trio.CancelScope() as self._dialing[peer]:
+                await trio.sleep(max(0, self.table.due_ms(peer) - self._clock.monotonic_ms()) / 1000)
+                await self._try(peer)
+        del self._dialing[peer], self._misses[peer]
+
+    async def _try(self, peer: str) -> None:
+        """One connection, to its end, if there is one to be had."""
+        reason, is_refused = None, False
+        address, host = self._address(peer), ""
+        self._misses[peer] += 1
+
+        def know() -> None:
+            self._misses[peer] -= 1
+            self._strangers.remember(host)  # from there it will dial
+
+        self.table.dials(peer)
+        try:
+            with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
+                stream = await connect(address, self._client_tls)
+            connection = self.table.connected(peer)
+            connection.known, host = know, stream.host
+            reason = await self._talk(connection, stream)
+        except trio.TooSlowError:
+            reason = f"no connection within {limits.PEER_HANDSHAKE_MS} ms"
+        except OSError as error:
+            reason = told(error)
+            is_refused = isinstance(error, ConnectionRefusedError) and address == self._peers.get(peer)
+        finally:
+            if self.table.ended(peer, reason, is_refused=is_refused):
+                self._log.warning("cannot reach a peer", peer=peer, reason=reason)
+
+    def _address(self, peer: str) -> Address:
+        known = self._peers[peer]
+        return self._first.get(peer, known) if self._misses[peer] % 2 else known
+
+    async def _serve(self, sock: socket.socket, address: str, patience: Patience, visit: Visit) -> None:
+        """One accepted connection, to its end."""
+
+        def know() -> None:
+            visit.know()
+            patience.know()
+
+        with sock, trio.CancelScope() as scope:
+            connection = self.table.accepted(scope.cancel)
+            connection.known = know
+            try:
+                self._tell_end(address, await Measured(visit, self._let_in(connection, sock, visit)))
+            except trio.TooSlowError:
+                self._tell_end(address, f"no handshake within {limits.PEER_HANDSHAKE_MS} ms")
+            except Backpressure as error:
+                self._tell_end(address, error.message)
+            except OSError as error:
+                self._tell_end(address, told(error))
+            finally:
+                visit.leave()
+                self.table.left(connection)
+
+    async def _let_in(self, connection: Connection, sock: socket.socket, visit: Visit) -> str:
+        with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
+            await trio.lowlevel.wait_readable(sock)
+            await visit.turn()
+            stream = await accepted(sock, self._server_tls, spend=visit.spend)
+        return await self._talk(connection, stream)
+
+    def _tell_end(self, address: str, reason: str) -> None:
+        """At most once a second: whoever knocks without end must not fill the disk."""
+        now_ms = self._clock.monotonic_ms()
+        if now_ms < self._next_tell_ms:
+            self._untold += 1
+            return
+        self._next_tell_ms = now_ms + TELL_MS
+        self._log.info("a connection from a peer ended", address=address, reason=reason, untold=self._untold)
+        self._untold = 0
+
+    async def _talk(self, connection: Connection, stream: PeerStream) -> str:
+        """One connection, to its end. Returns why it ended."""
+        writer = Writer(connection.link, stream)
+        connection.flush = writer.flush
+        reason = ""
+        try:
+            async with aclosing(stream), trio.open_nursery() as nursery:
+                nursery.start_soon(writer.run)
+                writer.flush()
+                reason = await self._read(connection, stream, writer)
+                nursery.cancel_scope.cancel()
+        except* (trio.BrokenResourceError, trio.ClosedResourceError, SSLError, OSError) as group:
+            reason = reason or f"the connection broke: {_why(group)}"
+        return reason
+
+    async def _read(self, connection: Connection, stream: PeerStream, writer: Writer) -> str:
+        """Until the connection is over; returns why."""
+        link = connection.link
+        while not link.is_over:
+            try:
+                await self._receive(connection, stream)
+            except ProtocolError as error:
+                await writer.farewell(error.message)
+                return error.message
+            except EOFError:
+                return "the peer closed it"
+        if link.farewell_heard is not None:
+            return f"the peer refused: {link.farewell_heard}"
+        return "silence" if link.peer is not None else "it did not say in time who it is"
+
+    async def _receive(self, connection: Connection, stream: PeerStream) -> None:
+        """Until the link is over, or its time may have come. Raises ProtocolError; EOFError at the end of the stream.
+
+        One cancel scope for many reads: mostly, what comes moves that time to later, and to see so a wake a second is
+        cheaper than a scope a message. It moves to earlier when the peer is known, and with each answer to a ping.
+        """
+        link = connection.link
+        due_ms = link.tick_at_ms
+        with trio.move_on_after(max(0, due_ms - self._clock.monotonic_ms()) / 1000):
+            while not link.is_over and link.tick_at_ms >= due_ms:
+                data = await stream.receive_some()
+                if not data:
+                    raise EOFError
+                self.table.receive(connection, data)
+                connection.flush()
+                if connection.to is None:
+                    self._on_read()
+            return
+        link.tick()
+        connection.flush()
+
+
+def _why(error: BaseException) -> str:
+    """What is behind it: trio says that a stream broke, and keeps why as the cause."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return told(error.__cause__ or error)

@@ -1,0 +1,73 @@
+"""The list of members that counts at a node is the last that its log has, and each follows from the one before."""
+
+from __future__ import annotations
+
+from tq.raft.log.journal import Journal
+from tq.raft.log.voter_lists import Standing, Voters
+from tq.sim.checkers.raft_committed import RaftCommitted
+from tq.sim.checkers.raft_logs import RaftLogs
+from tq.sim.checkers.violation import Breach
+
+
+class RaftLists:
+    """Looks after ``logs`` did, which finds the lists. One may be known before the log is there, if it is committed:
+    with a snapshot."""
+
+    def __init__(self, logs: RaftLogs, committed: RaftCommitted) -> None:
+        self._logs = logs
+        self._committed = committed
+        self._seen: dict[str, tuple[int, ...]] = {}  # by node
+        self._judged: set[tuple[int, int]] = set()
+
+    def look(self, node_id: str, journal: Journal, *, leads_term: int, committed_index: int) -> None:
+        """leads_term: 0: it does not lead."""
+        current = journal.members.current
+        index = 0 if current is None else current.index
+        seen = (index, journal.base_index, journal.last_index, journal.last_term)
+        if self._seen.get(node_id) == seen:
+            return
+        self._seen[node_id] = seen
+        here = [at for at in self._logs.lists if self._is_in(journal, *at)]
+        last_index = max(here, default=(0, 0))[0]
+        if index != last_index and not (index > last_index and self._is_committed(index)):
+            raise Breach(f"{node_id} goes by the list of members of entry {index}, but its log has entry {last_index}")
+        for at in here:
+            if at not in self._judged and at[0] > journal.base_index:
+                self._judged.add(at)
+                self._judge(journal, at[0], committed_index if at[1] == leads_term else None)
+
+    def _is_in(self, journal: Journal, index: int, term: int) -> bool:
+        if index <= journal.base_index:
+            return self._is_committed(index) and self._committed.entries[index].term == term
+        return index <= journal.last_index and journal.term_at(index) == term
+
+    def _is_committed(self, index: int) -> bool:
+        entry = self._committed.entries.get(index)
+        return entry is not None and (index, entry.term) in self._logs.lists
+
+    def _judge(self, journal: Journal, index: int, committed_index: int | None) -> None:
+        """committed_index: of the leader that wrote it, if it is that one's log."""
+        before, now = journal.members.at(index - 1), journal.members.at(index)
+        if before is None or now is None or (before.ids, before.admitted) == (now.ids, now.admitted):
+            return
+        if committed_index is not None and before.index > committed_index:
+            raise Breach(f"entry {index} has a list of members, and that of entry {before.index} is not committed")
+        grows = len(before.ids) == 1 and len(now.ids) == 3 and before.ids[0] in now.ids
+        if len(set(before.ids) ^ set(now.ids)) > 1 and not grows:
+            raise Breach(f"entry {index} makes {now.ids} vote, and before it did {before.ids}")
+        gone = [before.admitted.get(id) for id in before.ids if id not in now.ids]
+        if len(now.ids) == 1 and any(seat is not None and seat.standing is Standing.LEAVES for seat in gone):
+            raise Breach(f"entry {index} leaves {now.ids[0]} to vote alone, of {before.ids}")
+        moved = _moved(before, now)
+        if moved and _roles(before) != _roles(now):
+            raise Breach(f"entry {index} says who votes, and that {moved} listen elsewhere than before")
+
+
+def _moved(before: Voters, now: Voters) -> list[str]:
+    """Who had addresses, and has others or none."""
+    both = [(id, seat, now.admitted[id]) for id, seat in before.admitted.items() if id in now.admitted]
+    return [id for id, old, new in both if old.addresses and old.addresses != new.addresses]
+
+
+def _roles(voters: Voters) -> list[tuple[str, bytes, Standing, bool]]:
+    return sorted((id, seat.incarnation, seat.standing, id in voters.ids) for id, seat in voters.admitted.items())

@@ -1,0 +1,242 @@
+"""Keys of clients in the state: who has which, what it may do, and until when. Neither the log
+nor the state has a secret, only hashes.
+
+A key that has ended stays as long as there is room (KEYS_MAX), so that nobody brings a revoked one back by
+asking for it again. Its sessions are closed by the leader (``tq/broker/leader/services/expire_leases.py``): they may be
+many, and an entry does a bounded piece of work.
+
+A key is in META as CBOR, the fields of ``Key`` in order. One timer a key rings when it, or an old secret of it, ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import attrs
+
+from tq import limits
+from tq.auth import permissions
+from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotFound, TqError
+from tq.model import cbor
+from tq.model.task_spec import check_name
+from tq.statemachine.apply_context import Entry
+from tq.statemachine.commands import KeyCreate, KeyRevoke, KeyRotate, Timer
+from tq.statemachine.table_scan import scan
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn, Txn
+
+Secret = tuple[str, bytes, int | None]
+"""Scheme, hash, and until when it is good; None: as long as the key."""
+
+
+@attrs.frozen
+class Key:
+    """``secrets``: the present one first. ``queues``: patterns (``tq.auth.permissions.Queues``). Times are log time."""
+
+    id: str
+    name: str
+    secrets: tuple[Secret, ...]
+    permissions: tuple[str, ...]
+    queues: tuple[str, ...]
+    expires_in_ms: int | None
+    rate: int | None
+    by: str
+    created_ms: int
+    ended_ms: int | None = None
+    is_revoked: bool = False
+
+    @property
+    def expires_ms(self) -> int | None:
+        return None if self.expires_in_ms is None else self.created_ms + self.expires_in_ms
+
+    @property
+    def due_ms(self) -> int | None:
+        """When something of it ends by time."""
+        if self.ended_ms is not None:
+            return None
+        times = [self.expires_ms, *(until_ms for _scheme, _hash, until_ms in self.secrets)]
+        return min((at_ms for at_ms in times if at_ms is not None), default=None)
+
+    def shown(self) -> dict[str, Any]:
+        """For people and programs: all but the hashes."""
+        return {
+            "id": self.id,
+            "name": self.name,
+            "permissions": list(self.permissions),
+            "queues": list(self.queues),
+            "rate": self.rate,
+            "by": self.by,
+            "created_ms": self.created_ms,
+            "expires_ms": self.expires_ms,
+            "ended_ms": self.ended_ms,
+            "revoked": self.is_revoked,
+            "old_secret_until_ms": next((until for _, _, until in self.secrets if until is not None), None),
+        }
+
+
+class Keyring:
+    """All keys, by id; what is in memory follows from the rows. ``living``: those that have not ended, by name."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self.keys: dict[str, Key] = {}
+        self.living: dict[str, Key] = {}
+        for _, raw in scan(txn, Table.META, keys.API_KEY):
+            id, name, secrets, *more = cbor.loads(raw)
+            more[0], more[1] = tuple(more[0]), tuple(more[1])
+            self._lay_out(Key(id, name, tuple([tuple(secret) for secret in secrets]), *more))
+
+    def find(self, key: str) -> Key | None:
+        """By id, or by name: the one that has not ended, else the one that ended last."""
+        found = self.keys.get(key) or self.living.get(key)
+        if found is not None:
+            return found
+        ended = [one for one in self.keys.values() if one.name == key]
+        return max(ended, key=_when_ended, default=None)
+
+    def put(self, txn: Txn, key: Key) -> None:
+        known = self.keys.get(key.id)
+        before_ms = None if known is None else known.due_ms
+        if before_ms != key.due_ms:
+            if before_ms is not None:
+                txn.delete(Table.TIMERS, keys.timer(Timer.KEY, before_ms, key.id.encode()))
+            if key.due_ms is not None:
+                txn.put(Table.TIMERS, keys.timer(Timer.KEY, key.due_ms, key.id.encode()), b"")
+        txn.put(Table.META, keys.API_KEY + key.id.encode(), cbor.dumps(list(attrs.astuple(key, recurse=False))))
+        self._lay_out(key)
+
+    def make_room(self, txn: Txn) -> bool:
+        """For one more. The one that ended first is forgotten for it; False: there is none."""
+        if len(self.keys) < limits.KEYS_MAX:
+            return True
+        ended = [key for key in self.keys.values() if key.ended_ms is not None]
+        if not ended:
+            return False
+        oldest = min(ended, key=_when_ended)
+        del self.keys[oldest.id]
+        txn.delete(Table.META, keys.API_KEY + oldest.id.encode())
+        return True
+
+    def forget_all(self, txn: Txn) -> None:
+        """Of a state that another cluster begins with."""
+        for key in self.keys.values():
+            txn.delete(Table.META, keys.API_KEY + key.id.encode())
+            if key.due_ms is not None:
+                txn.delete(Table.TIMERS, keys.timer(Timer.KEY, key.due_ms, key.id.encode()))
+        self.keys.clear()
+        self.living.clear()
+
+    def _lay_out(self, key: Key) -> None:
+        self.keys[key.id] = key
+        if key.ended_ms is None:
+            self.living[key.name] = key
+        elif self.living.get(key.name, key).id == key.id:
+            self.living.pop(key.name, None)
+
+
+def _when_ended(key: Key) -> tuple[int, str]:
+    return key.ended_ms or 0, key.id
+
+
+# ---- commands ------------------------------------------------------------------------------------------
+
+
+def key_create(entry: Entry, command: KeyCreate) -> dict[str, Any] | TqError:
+    ring, secret = entry.keyring, _secret(command.secret)
+    try:
+        check_name("name", command.name)
+        check_name("by", command.by, limits.KEY_CHARS_MAX)
+        _check_names("permissions", command.permissions, permissions.NAMES)
+        for pattern in command.queues:
+            check_name("queues", pattern)
+            if "*" in pattern[:-1]:
+                raise InvalidRequest.of("queues", pattern, "a * stands at the end only")
+        if command.queues and "admin" in command.permissions:
+            raise InvalidRequest.of("queues", command.queues, "who may make any key is bound to no queues")
+    except InvalidRequest as error:
+        return error
+    wanted = Key(
+        command.key, command.name, (secret,), tuple(command.permissions), tuple(command.queues), command.expires_in_ms,
+        command.rate, command.by, entry.time_ms,
+    )  # fmt: skip
+    known = ring.keys.get(command.key)
+    if known is not None:
+        return _again(known, wanted)
+    if command.name in ring.living:
+        return Conflict(f"there is a key of the name {command.name!r} already: revoke it first, or take another name")
+    if not ring.make_room(entry.txn):
+        return Backpressure(f"there are {limits.KEYS_MAX} keys: revoke some that nobody needs")
+    ring.put(entry.txn, wanted)
+    return wanted.shown()
+
+
+def _again(known: Key, wanted: Key) -> dict[str, Any] | TqError:
+    """The same request answers the same, whoever asks."""
+    if known.ended_ms is not None:
+        how = "was revoked" if known.is_revoked else "has expired"
+        return InvalidState(f"key {known.id} {how}: make a new one")
+    if wanted.secrets[0][:2] not in [secret[:2] for secret in known.secrets]:
+        return Conflict(f"key {known.id} has another secret: it was rotated")
+    same = attrs.evolve(wanted, secrets=known.secrets, by=known.by, created_ms=known.created_ms)
+    if known != same:
+        return Conflict(f"key {known.id} is there, with other rights: revoke it and make a new one")
+    return known.shown()
+
+
+def key_revoke(entry: Entry, command: KeyRevoke) -> dict[str, Any] | TqError:
+    key = entry.keyring.find(command.key)
+    if key is None:
+        return _missing(command.key)
+    if key.ended_ms is None:
+        key = _end(entry, key, is_revoked=True)
+    return key.shown()
+
+
+def key_rotate(entry: Entry, command: KeyRotate) -> dict[str, Any] | TqError:
+    key, secret = entry.keyring.find(command.key), _secret(command.secret)
+    if key is None:
+        return _missing(command.key)
+    if key.ended_ms is not None:
+        return InvalidState(f"key {key.id} has ended: make a new one")
+    now = key.secrets[0]
+    if now[:2] != secret[:2]:
+        old = (now[0], now[1], entry.time_ms + command.keep_ms)
+        key = attrs.evolve(key, secrets=(secret, old) if command.keep_ms else (secret,))
+        entry.keyring.put(entry.txn, key)
+        entry.keys_changed.append(key.id)
+    return key.shown()
+
+
+def on_timer(entry: Entry, id: bytes) -> None:
+    """Its timer: it has ended, or an old secret of it."""
+    key = entry.keyring.keys[id.rstrip(b"\0").decode()]
+    if key.expires_ms is not None and key.expires_ms <= entry.time_ms:
+        _end(entry, key, is_revoked=False)
+        return
+    secrets = tuple([secret for secret in key.secrets if secret[2] is None or secret[2] > entry.time_ms])
+    entry.keyring.put(entry.txn, attrs.evolve(key, secrets=secrets))
+    entry.keys_changed.append(key.id)
+
+
+def _end(entry: Entry, key: Key, *, is_revoked: bool) -> Key:
+    key = attrs.evolve(key, ended_ms=entry.time_ms, is_revoked=is_revoked)
+    entry.keyring.put(entry.txn, key)
+    entry.keys_changed.append(key.id)
+    return key
+
+
+def _secret(fields: list[Any]) -> Secret:
+    return (fields[0], fields[1], None)
+
+
+def _check_names(field: str, given: list[str], known: Iterable[str]) -> None:
+    for name in given:
+        if name not in known:
+            raise InvalidRequest.of(field, name, f"must be of {', '.join(known)}")
+    if not given or len(set(given)) < len(given):
+        raise InvalidRequest.of(field, given, "one at least, and each once")
+
+
+def _missing(key: str) -> NotFound:
+    return NotFound(f"there is no key {key[: limits.NAME_CHARS_MAX]!r}")

@@ -1,0 +1,121 @@
+"""A worker's life at the cluster: opened by it, closed by it, or ended by the leader when it gave no sign of life.
+
+What a session still holds at its end is handled in the order of the tasks' ids. A lease that ran out counts as a crash,
+not as an attempt; at ``crashes_max`` the task is poison.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
+from tq.model.enums import EventKind, Reason, State
+from tq.statemachine.apply_context import Entry
+from tq.statemachine.attempts import history
+from tq.statemachine.attempts.report import release
+from tq.statemachine.attempts.session_state import Session, held_by
+from tq.statemachine.commands import KeySessionOpen, LeasesExpire, SessionClose, SessionDrain, SessionOpen, SessionsEnd
+from tq.statemachine.schedules import app_declared
+from tq.statemachine.tasks.task import Event, Task
+from tq.statemachine.tasks.transitions import emit, load, must_load, to_end, to_pending
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def key_session_open(entry: Entry, command: KeySessionOpen) -> TqError | None:
+    key = entry.keyring.keys.get(command.key)
+    if key is None or key.ended_ms is not None:
+        return PermissionDenied("the key that this worker has shown has ended")
+    return session_open(entry, command, command.key)
+
+
+def session_open(entry: Entry, command: SessionOpen | KeySessionOpen, key: str | None = None) -> TqError | None:
+    """A session that ended may be opened again: it is new then."""
+    refused = _refused(command)
+    if refused is not None:
+        return refused
+    known = entry.sessions.get(command.session)
+    if known is not None:
+        if (known.name, known.types, known.queues, known.key) == (command.name, command.types, command.queues, key):
+            return None
+        return Conflict("this session is open with another name, other types or other queues")
+    session = Session(command.session, command.name, command.types, command.queues, key)
+    entry.sessions[session.id] = session
+    session.put(entry.txn)
+    entry.sessions_opened.append(session.id)
+    return None
+
+
+def session_close(entry: Entry, command: SessionClose) -> None:
+    _end(entry, command.session, lambda entry, task: release(entry, task, None))
+
+
+def session_drain(entry: Entry, command: SessionDrain) -> NotFound | None:
+    """In the log, so that a worker is told even if the leader dies before its next heartbeat."""
+    session = entry.sessions.get(command.session)
+    if session is None:
+        return NotFound("this worker session is not open")
+    if not session.is_to_drain:
+        session.is_to_drain = True
+        entry.txn.put(Table.SESSIONS, session.id + keys.DRAIN_MARK, b"")
+    return None
+
+
+def sessions_end(entry: Entry, command: SessionsEnd) -> None:
+    for id in command.sessions:
+        _end(entry, id, crash)
+
+
+def leases_expire(entry: Entry, command: LeasesExpire) -> None:
+    """Those that are no longer held under that fence are passed over."""
+    for id, fence in command.items:
+        task = load(entry, id)  # type: ignore[arg-type]  # checked where the command was decoded
+        if task is not None and task.state is State.RUNNING and task.fence == fence:
+            crash(entry, task)
+
+
+def crash(entry: Entry, task: Task) -> None:
+    history.record(entry, task, history.CRASHED, None, None)
+    task.attempt -= 1
+    task.crashes += 1
+    emit(entry, EventKind.CRASHED, task, task.crashes)
+    if task.is_cancelling:
+        to_end(entry, task, Event.CRASH, State.CANCELLED)
+    elif task.crashes >= entry.settings.crashes_max:
+        to_end(entry, task, Event.CRASH, State.DEAD, Reason.POISON)
+    else:
+        to_pending(entry, task, Event.CRASH)
+
+
+def _end(entry: Entry, id: bytes, then: Callable[[Entry, Task], None]) -> None:
+    session = entry.sessions.get(id)
+    if session is None:
+        return
+    txn = entry.txn
+    for task, _fence in held_by(txn, id):
+        then(entry, must_load(entry, task))
+    assert session.held == 0, f"session {id.hex()} ended with tasks left"
+    del entry.sessions[id]
+    txn.delete(Table.SESSIONS, id)
+    txn.delete(Table.SESSIONS, id + keys.LAST_CLAIM_MARK)
+    if session.is_to_drain:
+        txn.delete(Table.SESSIONS, id + keys.DRAIN_MARK)
+    entry.sessions_ended.append(id)
+    app_declared.session_over(entry, id)
+
+
+def _refused(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
+    chars = limits.NAME_CHARS_MAX
+    if not 1 <= len(command.name) <= chars:
+        return InvalidRequest.of("name", command.name, f"must have 1 to {chars} characters")
+    for field, names, most in (
+        ("types", command.types, limits.SESSION_TYPES_MAX),
+        ("queues", command.queues, limits.SESSION_QUEUES_MAX),
+    ):
+        if not 1 <= len(names) <= most:
+            return InvalidRequest.of(field, len(names), f"1 to {most} are possible")
+        for name in names:
+            if not 1 <= len(name) <= chars:
+                return InvalidRequest.of(field, name, f"each must have 1 to {chars} characters")
+    return None

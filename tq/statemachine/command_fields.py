@@ -1,0 +1,229 @@
+"""The kinds of fields that commands have: the type, how it is checked, and what is said of a wrong one.
+
+``tq.statemachine.commands`` annotates its fields with the kinds at the end; ``tq.statemachine.decode`` reads them once,
+at import. All is compared with exact types, so True is not 1 here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Annotated, Any, Final
+
+from tq import limits
+from tq.model.enums import COMPLETE, FAIL, JOB_VERBS
+from tq.statemachine.settings import CRASHES_BOUND
+
+Check = Callable[[Any], bool]
+
+U63_MAX: Final = (1 << 63) - 1
+SCHEMES: Final = {"sha256": 32, "bcrypt": 200}
+"""How the secret of a key is hashed: bytes of the hash at most."""
+_KEY_ID: Final = re.compile("[0-9A-Za-z]{12}")
+
+
+def whole(least: int = 0, most: int = U63_MAX) -> Check:
+    return lambda value: value.__class__ is int and least <= value <= most
+
+
+def many(item: Check, most: int) -> Check:
+    return lambda value: value.__class__ is list and len(value) <= most and all(map(item, value))
+
+
+def maybe(check: Check) -> Check:
+    return lambda value: value is None or check(value)
+
+
+def is_id(value: Any) -> bool:
+    return value.__class__ is bytes and len(value) == limits.ID_BYTES
+
+
+def is_text(value: Any) -> bool:
+    return value.__class__ is str
+
+
+def is_flag(value: Any) -> bool:
+    return value.__class__ is bool
+
+
+def is_data(value: Any) -> bool:
+    return value.__class__ is bytes
+
+
+def is_list(value: Any) -> bool:
+    return value.__class__ is list
+
+
+def is_map(value: Any) -> bool:
+    return value.__class__ is dict and all(map(is_text, value))
+
+
+is_number: Final = whole()
+is_duration: Final = whole(0, limits.DURATION_MS_MAX)
+is_ids: Final = many(is_id, limits.BATCH_TASKS_MAX)
+_are_awaited: Final = many(
+    lambda item: item.__class__ is list and len(item) == 2 and is_id(item[0]) and is_flag(item[1]), limits.AWAITED_MAX
+)
+
+_are_own: Final = many(is_id, limits.MEMORY_ROWS_MAX)
+
+
+def is_error(value: Any) -> bool:
+    """[type, message, traceback]"""
+    return value.__class__ is list and len(value) == 3 and all(map(is_text, value))
+
+
+def is_item(value: Any) -> bool:
+    """Of a report; ``decode`` looks into it."""
+    return value.__class__ is list and len(value) == 4
+
+
+def is_lease(value: Any) -> bool:
+    return value.__class__ is list and len(value) == 2 and is_id(value[0]) and is_number(value[1])
+
+
+def is_answer(value: Any) -> bool:
+    """[COMPLETE, [content type, result]] or [FAIL, error]"""
+    if value.__class__ is not list or len(value) != 2 or value[0].__class__ is not int:
+        return False
+    outcome, body = value
+    if outcome == FAIL:
+        return is_error(body)
+    return (
+        outcome == COMPLETE
+        and is_fact(body)
+        and is_data(body[1])
+        and len(body[0]) <= limits.CONTENT_TYPE_CHARS_MAX
+        and len(body[1]) <= limits.RESULT_BYTES_MAX
+    )
+
+
+def is_wait(value: Any) -> bool:
+    """[[[id, is its own] ...], until_ms | None, further, ids?], for something at least"""
+    if value.__class__ is not list or len(value) not in (3, 4):
+        return False
+    items, until_ms, is_further, *more = value
+    is_for_something = is_number(until_ms) or (until_ms is None and bool(items))
+    return _are_awaited(items) and is_for_something and is_flag(is_further) and all(map(_are_own, more))
+
+
+def is_checkpoint(value: Any) -> bool:
+    if value.__class__ is not list or len(value) != 4:
+        return False
+    data = value[3]
+    is_kept = data is None or (is_data(data) and len(data) <= limits.CHECKPOINT_BYTES_MAX)
+    return is_lease(value[:2]) and is_number(value[2]) and is_kept
+
+
+def is_memory(value: Any) -> bool:
+    if value.__class__ is not list or len(value) != 6:
+        return False
+    _id, _fence, number, row, undo, further = value
+    return (
+        is_lease(value[:2])
+        and is_number(number)
+        and is_data(row)
+        and len(row) <= limits.MEMORY_ROW_BYTES_MAX
+        and (undo is None or is_data(undo))
+        and is_flag(further)
+    )
+
+
+def is_group(value: Any) -> bool:
+    if value.__class__ is not list or len(value) != 5:
+        return False
+    id, name, open_ms, members, steps = value
+    return (
+        is_id(id)
+        and (name is None or is_text(name))
+        and (open_ms is None or is_duration(open_ms))
+        and is_ids(members)
+        and is_ids(steps)
+    )
+
+
+def is_fact(value: Any) -> bool:
+    """[name, value]"""
+    return value.__class__ is list and len(value) == 2 and is_text(value[0])
+
+
+def is_declared(value: Any) -> bool:
+    return is_fact(value) and is_map(value[1])
+
+
+def is_reason(value: Any) -> bool:
+    return is_text(value) and len(value) <= limits.QUEUE_REASON_CHARS_MAX
+
+
+def is_key_id(value: Any) -> bool:
+    return is_text(value) and _KEY_ID.fullmatch(value) is not None
+
+
+def is_secret(value: Any) -> bool:
+    return is_fact(value) and is_data(value[1]) and 0 < len(value[1]) <= SCHEMES.get(value[0], 0)
+
+
+# ---- kinds --------------------------------------------------------------------------------------------
+
+TASKS: Final = limits.BATCH_TASKS_MAX
+_FACTS: Final = 64  # settings of a queue in one command, permissions of a key, facts of a note in the audit
+_OPERATIONS: Final = limits.ENTRY_OPERATIONS_MAX
+
+Flag = Annotated[bool, is_flag, "must be a boolean"]
+
+Number = Annotated[int, is_number, "must be a whole number from 0"]
+MaybeNumber = Annotated[int | None, maybe(is_number), "must be a whole number from 0"]
+MaybeTime = Annotated[int | None, maybe(is_number), "must be a time in ms"]
+DurationMs = Annotated[int, is_duration, f"must be 0 to {limits.DURATION_MS_MAX} ms"]
+LifeMs = Annotated[int | None, maybe(whole(1, limits.DURATION_MS_MAX)), f"must be 1 to {limits.DURATION_MS_MAX} ms"]
+Draw = Annotated[int, whole(0, (1 << 32) - 1), "must be 32 bits of chance"]
+Limit = Annotated[int | None, maybe(whole(1)), "must be a whole number from 1"]
+Slice = Annotated[int, whole(1, _OPERATIONS), f"must be between 1 and {_OPERATIONS}"]
+Claimed = Annotated[int, whole(1, limits.CLAIM_TASKS_MAX), f"must be between 1 and {limits.CLAIM_TASKS_MAX}"]
+Slots = Annotated[int, whole(0, limits.CLAIM_TASKS_MAX), f"must be between 0 and {limits.CLAIM_TASKS_MAX}"]
+Crashes = Annotated[int, whole(1, CRASHES_BOUND), f"must be between 1 and {CRASHES_BOUND}"]
+Rate = Annotated[int | None, maybe(whole(1, limits.KEY_RATE_MAX)), f"must be between 1 and {limits.KEY_RATE_MAX}"]
+FirstVerb = Annotated[int, whole(0, 1), "must be 0 (retry) or 1 (purge)"]
+Verb = Annotated[int, whole(0, len(JOB_VERBS) - 1), f"must be the number of one of {', '.join(JOB_VERBS)}"]
+
+Text = Annotated[str, is_text, "must be text"]
+Reason = Annotated[str | None, maybe(is_reason), f"must be text of at most {limits.QUEUE_REASON_CHARS_MAX} characters"]
+KeyId = Annotated[str, is_key_id, "must be 12 letters and digits"]
+Types = Annotated[list[str], many(is_text, limits.SESSION_TYPES_MAX), "must be a list of texts"]
+Queues = Annotated[list[str], many(is_text, limits.SESSION_QUEUES_MAX), "must be a list of texts"]
+Permissions = Annotated[list[str], many(is_text, _FACTS), "must be a list of texts"]
+Patterns = Annotated[list[str], many(is_text, limits.KEY_QUEUES_MAX), f"must be up to {limits.KEY_QUEUES_MAX} patterns"]
+
+Id = Annotated[bytes, is_id, f"must be {limits.ID_BYTES} bytes"]
+Ids = Annotated[list[bytes], is_ids, f"must be up to {TASKS} ids of {limits.ID_BYTES} bytes"]
+Rows = Annotated[
+    list[int], many(is_number, limits.MEMORY_ROWS_MAX), f"must be up to {limits.MEMORY_ROWS_MAX} whole numbers from 0"
+]
+Promise = Annotated[bytes, is_data, "must be an id, or a task"]
+Answer = Annotated[list[Any], is_answer, "must be [0, [content type, result]] or [1, error]"]
+Specs = Annotated[list[bytes], many(is_data, TASKS), f"must be up to {TASKS} byte strings"]
+
+Command = Annotated[list[object], is_list, "must be a command"]
+Filter = Annotated[list[object], is_list, "must be a filter"]
+Secret = Annotated[list[object], is_secret, f"must be [scheme, hash], of {', '.join(SCHEMES)}"]
+Lease = Annotated[list[Any] | None, maybe(is_lease), "must be [id, fence]"]
+Leases = Annotated[list[list[object]], many(is_lease, TASKS), "must be [id, fence] each"]
+Outcomes = Annotated[list[list[object]], many(is_item, TASKS), "must be [id, fence, outcome, body] each"]
+Checkpoints = Annotated[
+    list[list[object]], many(is_checkpoint, TASKS),
+    f"must be [id, fence, number, data] each, data of at most {limits.CHECKPOINT_BYTES_MAX} bytes",
+]  # fmt: skip
+Memories = Annotated[
+    list[list[object]], many(is_memory, TASKS),
+    f"must be [id, fence, number, row, undo, further] each, row of at most {limits.MEMORY_ROW_BYTES_MAX} bytes",
+]  # fmt: skip
+Groups = Annotated[
+    list[list[Any]], many(is_group, limits.BATCH_GROUPS_MAX), "must be [id, name, open_ms, members, steps] each"
+]
+Changes = Annotated[list[list[object]], many(is_fact, _FACTS), f"must be up to {_FACTS} settings, [name, value] each"]
+Facts = Annotated[list[list[object]], many(is_fact, _FACTS), f"must be up to {_FACTS}, [name, value] each"]
+Plan = Annotated[dict[str, object], is_map, "must be a map"]
+Plans = Annotated[
+    list[list[object]], many(is_declared, limits.CRONS_DECLARED_MAX),
+    f"must be up to {limits.CRONS_DECLARED_MAX}, [name, plan] each",
+]  # fmt: skip

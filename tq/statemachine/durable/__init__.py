@@ -1,0 +1,1 @@
+"""Durable execution in the state machine: step logs, suspension, promises and compensation."""

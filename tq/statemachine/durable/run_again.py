@@ -1,0 +1,102 @@
+"""RUN_AGAIN: an ended task runs once more, as a new one, which takes over some of what the old one remembered.
+
+Theory. The new task gets copies of these rows, with their log times. So from then on it is a task as any: it can be
+purged, retried and run again itself, and the old one may leave. Steps have ids that are made of their task, so what it
+does anew is new to others, too.
+
+- What it takes over is its own: it undoes that if it does not complete, and the old one does not any more. So a step is
+  undone once, whoever fails. What was undone, or is another task's, cannot be taken over (``undo.py``).
+- It begins when the undos of the old one have ended: they may touch what it makes anew.
+- Times begin anew, and keys by which the old one was known are left to that.
+
+Rejected: to read the rows of the old one where they stand (a chain of tasks that keep each other). With its payload
+they are as large as what one task may remember; who comes after that in an entry is told to come again.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from uuid import UUID
+
+from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, TqError, from_wire
+from tq.model.enums import AGAIN_HEADER, ENDS, State, SubmitOutcome
+from tq.model.task_spec import ON_DONE, Spec, encode
+from tq.statemachine.apply_context import Entry
+from tq.statemachine.commands import Op, RunAgain, Submit
+from tq.statemachine.durable import step_log, undo
+from tq.statemachine.tasks import retry_purge
+from tq.statemachine.tasks.cancel import missing
+from tq.statemachine.tasks.submit import submit
+from tq.statemachine.tasks.task import Event, Task
+from tq.statemachine.tasks.transitions import load, must_load, save, spec_of, to_pending
+from tq.statemachine.workflows import inputs
+from tq.statemachine.workflows.dependency_edges import fate
+
+_SOON_MS: Final = 1
+"""It is not in line until its memory is there: that says in which."""
+
+
+def run_again(entry: Entry, command: RunAgain) -> object:
+    known = retry_purge.remembered(entry, command.id, Op.RUN_AGAIN)
+    if known is not None:
+        return known
+    task = load(entry, command.task)
+    if task is None:
+        return missing(entry.txn, command.task)
+    if entry.has_read_enough:
+        return Backpressure("others copy as much as one entry may: try again", retry_after=0)
+    spec = spec_of(entry, task.id)
+    refused = _refusal(entry, task, spec, command.rows)
+    if refused is not None:
+        return refused
+    heir = _submit(entry, _anew(entry, task, spec, command.id))
+    if isinstance(heir, TqError):
+        return heir
+    if command.rows:
+        step_log.hand_on(entry, task, heir, command.rows)
+        undo.hand_on(entry, task, heir)
+        save(entry, heir)
+    if heir.state is State.SCHEDULED:
+        to_pending(entry, heir, Event.DUE)
+    retry_purge.remember(entry, heir.id, Op.RUN_AGAIN, int(heir.state))
+    return int(heir.state)
+
+
+def _refusal(entry: Entry, task: Task, spec: Spec, rows: list[int]) -> TqError | None:
+    name = f"task {task.id.hex()}"
+    if spec.promise:
+        return InvalidState(f"{name} is a promise, which no worker runs")
+    if task.state not in ENDS:
+        return InvalidState(f"{name} is {task.state.name.lower()}: it can be run again when it has ended")
+    if rows != sorted(set(rows)) or (rows and rows[-1] >= step_log.count(entry.txn, task)):
+        return InvalidRequest.of("rows", rows[-1], f"must be numbers of rows that {name} remembers, rising")
+    return undo.blocks_taking(entry.txn, task, rows)
+
+
+def _anew(entry: Entry, task: Task, spec: Spec, id: bytes) -> Spec:
+    taken = inputs.taken_by(entry.txn, task.id)
+    last = undo.last(entry.txn, task)
+    after = {parent for parent, _to in taken} | ({last} if last is not None else set())
+    headers = dict(spec.headers) | {AGAIN_HEADER: str(UUID(bytes=task.id))}
+    return spec._replace(
+        id=id,
+        delay_ms=0 if any(fate(entry.txn, one)[0] not in ENDS for one in after) else _SOON_MS,
+        not_before_ms=None,
+        unique=None if spec.unique_ms is not None else spec.unique,
+        unique_ms=None,
+        idempotency_key=None,
+        debounce=None,
+        kept_for=None,
+        headers=tuple(sorted(headers.items())),
+        depends_on=tuple([(parent, ON_DONE) for parent in sorted(after)]),
+        inputs=taken,
+    )
+
+
+def _submit(entry: Entry, spec: Spec) -> Task | TqError:
+    own, entry.format = entry.format, entry.state_format  # whoever said its options has used that
+    item: Any = submit(entry, Submit([encode(spec)]))[0]
+    entry.format = own
+    if item[0] == SubmitOutcome.CREATED:
+        return must_load(entry, item[2])
+    return from_wire(item[3]) if item[3] else Conflict("another task holds its unique key")

@@ -1,0 +1,189 @@
+"""When a task ends in any way but completed, what it did is undone: the undos that came with its memory are submitted.
+
+The last step's comes first. Each depends on any end of the one before, and takes the task that it undoes as an input:
+so that, with its memory, stays until all are done.
+
+Who said that it is over (a handler that no retry can help, a cancel, the deadline) is believed at once; else, also
+if a task that its function waited for has no attempts left, or tq cannot keep what it returned, there is time to
+mend it and to retry it by hand, a day unless it says ``undo_after``. An attempt that was cut off may still run a
+step: it has a lease longer to notice. From the first undo on a task cannot be retried, and before it not purged.
+
+The times are timers UNDO. The undos themselves are work in slices (``undo_submit.py``), since there may be many. One
+that is refused for now, by a full queue, is tried again in a while, and the others wait for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from tq import limits
+from tq.errors import InvalidState
+from tq.model.enums import BELIEVED, ENDS, State
+from tq.model.task_spec import parse
+from tq.statemachine.apply_context import Entry
+from tq.statemachine.attempts import history
+from tq.statemachine.commands import Timer
+from tq.statemachine.durable import step_log
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.workflows import group
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+AGAIN_MS: Final = (limits.SECOND_MS, limits.MINUTE_MS)
+"""The shortest and the longest wait for room: a tenth of the time since the end, as many tasks may wait for long."""
+HEIRS_MAX: Final = 1_000
+"""That are looked at."""
+
+
+def plan(entry: Entry, task: Task, *, was_cut_off: bool) -> None:
+    """A task has ended, and did not complete."""
+    known = step_log.head(entry.txn, task)
+    if not known.undos or known.is_undone:
+        return
+    wait_ms = entry.settings.lease_ms if was_cut_off else 0
+    if not _is_over(task):
+        own_ms = entry.spec(task.id).undo_after_ms
+        entry.read_bytes += task.spec_bytes
+        wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if own_ms is None else own_ms)
+    if wait_ms:
+        _set_timer(entry, task.id, known, entry.time_ms + wait_ms)
+    else:
+        _begin(entry, task.id, known)
+
+
+def hasten(entry: Entry, task: Task) -> None:
+    """Somebody cancels a task that has ended: nobody will retry it. What gives an attempt time to notice stays."""
+    known = step_log.head(entry.txn, task)
+    if not known.undo_ms or known.is_undone or _is_over(task):
+        return
+    noticed_ms = task.ended + entry.settings.lease_ms
+    if noticed_ms > entry.time_ms and _was_timed_out(entry.txn, task):
+        _set_timer(entry, task.id, known, noticed_ms)
+    else:
+        _begin(entry, task.id, known)
+
+
+def on_timer(entry: Entry, task: Task) -> None:
+    _begin(entry, task.id, step_log.head(entry.txn, task))
+
+
+def forget_times(entry: Entry, task: Task) -> None:
+    """It is retried, or leaves."""
+    known = step_log.head(entry.txn, task)
+    if known.undo_ms:
+        _set_timer(entry, task.id, known, 0)
+
+
+def is_owed(txn: ReadTxn, task: Task) -> bool:
+    """Some of its undos are not submitted yet."""
+    known = step_log.head(txn, task)
+    return bool(known.undo_ms or known.left)
+
+
+def blocks_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
+    known = step_log.head(txn, task)
+    if not known.is_undone:
+        return None
+    if known.is_taken:
+        return InvalidState(_taken(known))
+    return InvalidState("what it did is being undone, or was: run it again as a new task")
+
+
+def blocks_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
+    if not is_owed(txn, task):
+        return None
+    if _is_over(task) or step_log.head(txn, task).is_undone:
+        return InvalidState("what it did is being undone: purge it after that")
+    return InvalidState("what it did has not been undone yet: cancel it, and that begins at once")
+
+
+def blocks_taking(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidState | None:
+    """Why a new task cannot take over just these rows of an ended one: what one undoes, no other may build on."""
+    known = step_log.head(txn, task)
+    if not known.undos:
+        return None
+    undone = step_log.undone_rows(txn, task.id)
+    if is_owed(txn, task) and (known.is_undone or _is_over(task)):
+        return InvalidState("what it did is being undone: run it again after that")
+    if known.is_undone and not undone.isdisjoint(rows):
+        why = f"{_taken(known)}, or this one" if known.is_taken else "what it did was undone: run it again"
+        return InvalidState(f"{why} from its first step that has an undo, or from its beginning")
+    heir = _last_heir(txn, known)
+    if heir is not None and (heir.state not in ENDS or is_owed(txn, heir)):
+        return InvalidState(
+            f"task {heir.id.hex()} ran it again, and may still undo what it did: cancel that one, and run it again "
+            "when all is undone"
+        )
+    if is_owed(txn, task) and not undone.issubset(rows):
+        return InvalidState(
+            "what it did from there on has not been undone: cancel it, and that begins at once, then run it again"
+        )
+    return None
+
+
+def hand_on(entry: Entry, task: Task, heir: Task) -> None:
+    """Another task has taken over what it remembers, and undoes that if it does not complete."""
+    known = step_log.head(entry.txn, task)
+    if not known.is_undone and step_log.head(entry.txn, heir).undos:
+        _set_timer(entry, task.id, known._replace(is_undone=True, heir=heir.id), 0)
+
+
+def last(txn: ReadTxn, task: Task) -> bytes | None:
+    """The undo after whose end all that it did is undone."""
+    known = step_log.head(txn, task)
+    row = txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, known.rows)) if known.undos else None
+    id = None if row is None else parse(row[1]).id
+    return id if id is not None and txn.get(Table.TASKS, id) is not None else None
+
+
+def _taken(known: step_log.Head) -> str:
+    return f"task {known.heir.hex()} ran it again, and has taken over what it did: run that one again"
+
+
+def _last_heir(txn: ReadTxn, known: step_log.Head) -> Task | None:
+    """Who has taken over what a task did, and was not run again itself; None: nobody, or it is gone."""
+    heir = None
+    for _ in range(HEIRS_MAX):
+        raw = txn.get(Table.TASKS, known.heir) if known.is_taken else None
+        if raw is None:
+            break
+        heir = t.unpack(known.heir, raw)
+        known = step_log.head(txn, heir)
+    return heir
+
+
+def _was_timed_out(txn: ReadTxn, task: Task) -> bool:
+    """Its last attempt."""
+    for row, _bytes in history.rows_back(txn, task):
+        if row[0] != history.STALE:
+            return (row[0], row[4]) == (history.TIMED_OUT, task.ended)
+    return False
+
+
+def _is_over(task: Task) -> bool:
+    """Somebody has said so who is believed."""
+    return task.state is State.CANCELLED or task.reason in BELIEVED
+
+
+def _begin(entry: Entry, id: bytes, known: step_log.Head) -> None:
+    _set_timer(entry, id, known._replace(left=known.left or known.rows, is_undone=True), 0)
+    group.put_work(entry, [group.UNDO, id, b"", 0, 0])
+
+
+def again(entry: Entry, task: Task, known: step_log.Head) -> None:
+    """In a while."""
+    least_ms, most_ms = AGAIN_MS
+    wait_ms = min(max((entry.time_ms - task.ended) // 10, least_ms), most_ms)
+    _set_timer(entry, task.id, known, entry.time_ms + wait_ms)
+
+
+def _set_timer(entry: Entry, id: bytes, known: step_log.Head, at_ms: int) -> None:
+    """And write its head; 0: none."""
+    if known.undo_ms:
+        entry.txn.delete(Table.TIMERS, keys.timer(Timer.UNDO, known.undo_ms, id))
+    if at_ms:
+        entry.txn.put(Table.TIMERS, keys.timer(Timer.UNDO, at_ms, id), b"")
+    step_log.put_head(entry.txn, id, known._replace(undo_ms=at_ms))

@@ -1,0 +1,155 @@
+"""RETRY and PURGE by id, of tasks and groups, and the memory of operations: the
+same operation id again answers the same.
+
+The answer is kept for the memory window, with the kind of command it belongs to; the id in a command of another kind
+is a Conflict. So the texts in it are part of the state, and stay as they are (``version.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from tq.errors import Backpressure, Conflict, InvalidState, TqError, to_wire
+from tq.model import cbor
+from tq.model.enums import ENDS, EventKind, Reason, State
+from tq.statemachine.apply_context import Entry
+from tq.statemachine.commands import Op, Purge, Retry, RetryAlone, Timer
+from tq.statemachine.durable import undo
+from tq.statemachine.tasks import debounce
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.cancel import missing
+from tq.statemachine.tasks.retention import bury
+from tq.statemachine.tasks.task import Event, Task
+from tq.statemachine.tasks.transitions import RETRIED, begin, emit, load, notify_children, spec_of
+from tq.statemachine.workflows import delegation, dependencies, dependency_edges, group, inputs
+from tq.store import keys
+from tq.store.tables import Table
+
+RETRYABLE: Final = (State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
+
+
+def retry(entry: Entry, command: Retry) -> object:
+    return _once(
+        entry, command.operation, Op.RETRY, lambda: [_retry(entry, id, command.delay_ms) for id in command.ids]
+    )  # fmt: skip
+
+
+def retry_alone(entry: Entry, command: RetryAlone) -> object:
+    return _once(
+        entry,
+        command.operation,
+        Op.RETRY_ALONE,
+        lambda: [_retry(entry, id, command.delay_ms, is_alone=True) for id in command.ids],
+    )
+
+
+def purge(entry: Entry, command: Purge) -> object:
+    return _once(entry, command.operation, Op.PURGE, lambda: [_purge(entry, id) for id in command.ids])
+
+
+def retry_task(entry: Entry, task: Task, delay_ms: int, *, is_alone: bool = False) -> None:
+    """An ended task that did not complete begins anew; its history and its last fence stay. Unless alone, it takes
+    along what was skipped because of it."""
+    emit(entry, EventKind.RETRIED, task)
+    if task.reason == Reason.REPLACED:
+        debounce.forget(entry.txn, task.id)
+    task.attempt = task.crashes = task.snoozes = 0
+    task.reason = Reason.NONE
+    if not delegation.go_on_with(entry, task, delay_ms, retry_task):
+        delegation.forget(entry, task)
+        if not dependencies.retry(entry, task, delay_ms):
+            spec = spec_of(entry, task.id)
+            expires_in_ms = spec.expires_in_ms if task.given is None else task.given.expires_in_ms or None
+            due = entry.time_ms + delay_ms
+            begin(entry, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
+    if not is_alone:
+        if task.flags & t.HAS_CHILDREN:
+            notify_children(entry, task, RETRIED)
+    elif task.member is not None:
+        group.stay_alone(entry, task.member)
+
+
+# ---- operations ---------------------------------------------------------------------------------------
+
+
+def remember(entry: Entry, operation: bytes, op: Op, answer: object) -> None:
+    entry.txn.put(Table.OPERATIONS, operation, cbor.dumps([int(op), answer]))
+    until_ms = entry.time_ms + entry.settings.tombstone_keep_ms
+    entry.txn.put(Table.TIMERS, keys.timer(Timer.OPERATION, until_ms, operation), b"")
+
+
+def remembered(entry: Entry, operation: bytes, op: Op) -> object | None:
+    """The answer that was given, a Conflict if another kind of command has this id, None if it is new."""
+    raw = entry.txn.get(Table.OPERATIONS, operation)
+    if raw is not None:
+        kind, answer = cbor.loads(raw)
+        return answer if kind == op else taken(operation)
+    if op is not Op.JOB_START and entry.txn.get(Table.JOBS, operation) is not None:
+        return taken(operation)
+    return None
+
+
+def taken(operation: bytes) -> TqError:
+    return Conflict(f"operation id {operation.hex()} belongs to another kind of request")
+
+
+def _once(entry: Entry, operation: bytes, op: Op, do: Callable[[], list[Any]]) -> object:
+    known = remembered(entry, operation, op)
+    if known is not None:
+        return known
+    answer = do()
+    remember(entry, operation, op, answer)
+    return answer
+
+
+# ---- one task -----------------------------------------------------------------------------------------
+
+
+def _too_much(task: Task) -> list[Any]:
+    error = Backpressure(
+        "the tasks before this one were as much as one request may read: send the rest again as another operation",
+        retry_after=0,
+    )
+    return [int(task.state), to_wire(error)]
+
+
+def _retry(entry: Entry, id: bytes, delay_ms: int, *, is_alone: bool = False) -> list[Any]:
+    task = load(entry, id)
+    if task is None:
+        found = group.load(entry, id)
+        if found is None:
+            return [None, to_wire(missing(entry.txn, id))]
+        refused = group.retry(entry, found, delay_ms, is_alone=is_alone)
+        return [int(found.state), to_wire(refused)] if refused else [int(State.RUNNING), None]
+    if task.state not in RETRYABLE:
+        return [int(task.state), to_wire(InvalidState(f"a {task.state.name.lower()} task cannot be retried"))]
+    blocked = dependency_edges.blocked(entry.txn, task)
+    if blocked is not None:
+        return [int(task.state), to_wire(blocked)]
+    if entry.has_read_enough:
+        return _too_much(task)
+    retry_task(entry, task, delay_ms, is_alone=is_alone)
+    return [int(task.state), None]
+
+
+def _purge(entry: Entry, id: bytes) -> list[Any]:
+    task = load(entry, id)
+    if task is None:
+        found = group.load(entry, id)
+        if found is None:
+            return [None, to_wire(missing(entry.txn, id))]
+        refused = inputs.refusal(inputs.keeper_of(entry.txn, id, found.state)) or group.purge(entry, found)
+        return [int(found.state), to_wire(refused) if refused else None]
+    if task.state not in ENDS:
+        return [
+            int(task.state),
+            to_wire(InvalidState(f"a {task.state.name.lower()} task cannot be purged: cancel it first")),
+        ]
+    needed = undo.blocks_purge(entry.txn, task) or inputs.refusal(inputs.taker_round(entry.txn, task))
+    if needed is not None:
+        return [int(task.state), to_wire(needed)]
+    if entry.has_read_enough:
+        return _too_much(task)
+    bury(entry, task, is_named=True)
+    return [int(task.state), None]

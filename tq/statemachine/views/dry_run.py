@@ -1,0 +1,75 @@
+"""What a job would touch, counted without doing it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from tq import limits
+from tq.errors import TqError
+from tq.model.enums import JOB_CANCEL, State
+from tq.statemachine.tasks.bulk_jobs import is_meant, is_refused, states_of
+from tq.statemachine.tasks.task import Task, unpack
+from tq.statemachine.views.filters import Filter, Matcher
+from tq.store.tables import Table
+from tq.store.txn import Pair, ReadTxn
+
+ENDED_PAGE: Final = 100
+LIVE_PAGE: Final = 500
+PAGE_BYTES: Final = limits.MIB
+"""A page ends early once the filter has read this many bytes of specs and history, as a payload search does."""
+
+
+def dry_run(txn: ReadTxn, verb: int, wanted: Filter, until_ms: int) -> Iterator[list[Task]]:
+    """Yield the tasks that a job would touch among those that existed at ``until_ms``, in the job's order.
+
+    Each page takes little work and may be empty. The store may change between two pages, so no page uses a header
+    that was read for an earlier page.
+
+    Raises:
+        InvalidState: The job cannot act on tasks in the filter's states.
+    """
+    states = states_of(verb, wanted.states)
+    if isinstance(states, TqError):
+        raise states
+    matcher = Matcher(txn, wanted)
+    if matcher.is_empty:
+        return
+    if verb == JOB_CANCEL:
+        yield from _live(txn, matcher, states, until_ms)
+        return
+    for state in states:
+        for page in _ended(txn, matcher, state, until_ms):
+            yield [task for task in page if not is_refused(txn, verb, task)]
+
+
+def _live(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
+    last: bytes | None = None
+    while rows := txn.scan_back(Table.TASKS, b"", last, LIVE_PAGE):
+        candidates = [(id, raw) for id, raw in rows if is_meant(raw, states, until_ms)]
+        page, checked = _match(matcher, candidates)
+        last = rows[-1][0] if checked == len(candidates) else candidates[checked - 1][0]
+        yield page
+
+
+def _ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> Iterator[list[Task]]:
+    start = bytes((state,))
+    stop = bytes((state,)) + (until_ms + 1).to_bytes(8, "big")
+    while rows := txn.scan(Table.ENDED, start, stop, ENDED_PAGE):
+        ids = [key[9:] for key, _ in rows]
+        headers = txn.get_many(Table.TASKS, ids)
+        page, checked = _match(matcher, [(id, headers[id]) for id in ids])
+        start = rows[checked - 1][0] + b"\x00"
+        yield page
+
+
+def _match(matcher: Matcher, headers: list[Pair]) -> tuple[list[Task], int]:
+    """Check headers until PAGE_BYTES have been read. Return the matching tasks and the number of headers checked."""
+    stop_bytes = matcher.spec_bytes + matcher.history_bytes + PAGE_BYTES
+    tasks = []
+    for checked, (id, raw) in enumerate(headers, 1):
+        if matcher.matches(id, raw):
+            tasks.append(unpack(id, raw))
+        if matcher.spec_bytes + matcher.history_bytes >= stop_bytes:
+            return tasks, checked
+    return tasks, len(headers)

@@ -1,0 +1,151 @@
+"""A group as users see it: one map, in the manner of a task's (``task_view.py``), so that whoever looks at tasks can
+look at groups; its members, page by page; and why it is where it is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from tq import limits
+from tq.errors import InvalidRequest, NotFound
+from tq.model.enums import ENDS, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, end_error
+from tq.statemachine.tasks import debounce
+from tq.statemachine.tasks import task as t
+from tq.statemachine.views.task_view import show, shown_bytes
+from tq.statemachine.workflows import dependency_edges, group
+from tq.statemachine.workflows.group import Group
+from tq.store.keys import PLACE
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+LOOKS_MAX: Final = 1_000
+"""Members that are looked at for a sentence."""
+SHOWN_MAX: Final = 10
+
+
+def show_group(found: Group) -> dict[str, Any]:
+    """``type`` is its name, ``queue`` one of those of its members."""
+    members = dict(zip(STATE_NAMES, found.counts, strict=False))
+    return {
+        "id": found.id,
+        "type": found.name,
+        "queue": found.queues[0] if found.queues else "",
+        "queues": found.queues,
+        "priority": limits.PRIORITY_DEFAULT,
+        "state": found.state.name.lower(),
+        "reason": t.REASON_TEXTS[found.reason],
+        "created_ms": found.created,
+        "ended_ms": found.ended or None,
+        "cancelling": found.is_cancelled and found.state is State.RUNNING,
+        "open": found.open_ms > 0,
+        "group": None if found.member is None else found.member.group,
+        "members": {
+            "total": found.total,
+            **members,
+            "unneeded": found.counts[group.UNNEEDED],
+            "failed": found.failures,
+        },
+    }
+
+
+def group_members(
+    txn: ReadTxn, id: bytes, parts: int, limit: int, cursor: bytes | None
+) -> tuple[list[dict[str, Any]], bytes | None]:
+    """Up to ``limit`` of them, in the order of the calls, one for each, and the cursor; fewer if they are large. Of one
+    that was replaced its heir is shown, when that has ended; of one that was purged the id.
+
+    Raises NotFound; InvalidRequest: the cursor is not one.
+    """
+    if group.read(txn, id) is None:
+        raise NotFound(f"there is no group {id.hex()}", detail={"purged": txn.get(Table.TOMBSTONES, id) is not None})
+    if cursor is not None and len(cursor) != PLACE.size:
+        raise InvalidRequest.of("cursor", cursor, "is not a cursor of the members of a group")
+    found: list[dict[str, Any]] = []
+    size = 0
+    for place, member, is_step, _is_again in group.places(txn, id, cursor or b"", limit):
+        shown, spec_bytes = _show(txn, debounce.ended_heir(txn, member), parts)
+        shown = shown or _purged(member, id)
+        found.append({**shown, "step": is_step})
+        size += spec_bytes + shown_bytes(shown)
+        if len(found) == limit or size >= limits.LIST_READ_BYTES_MAX:
+            return found, place
+    return found, None
+
+
+def explain_group(
+    txn: ReadTxn, found: Group, now_ms: int, is_seen: Callable[[bytes], bool] | None = None
+) -> tuple[str, dict[str, Any]]:
+    """As ``explain.explain`` of a task."""
+    facts = show_group(found)
+    members = facts["members"]
+    total, failed = found.total, found.failures
+    if found.state is State.COMPLETED:
+        return f"completed: {total} of {total} members have" if total else "completed: it has no members", facts
+    if found.state is State.CANCELLED:
+        return f"cancelled: {members['completed']} of {total} members completed", facts
+    if found.reason == Reason.ABANDONED:
+        return "dead: it was left open, and nothing was added for too long; a retry takes it as it is", facts
+    if found.state is State.DEAD:
+        blamed = _to_blame(txn, found)
+        first = facts["failed_members"] = [one for one in blamed if is_seen is None or is_seen(one[0])]
+        which = f"; the first is {_named(first[0])}" if first else ""
+        return f"dead: {failed} of {total} members did not complete{which}; a retry runs those again", facts
+    ended = total - sum([found.counts[state] for state in group.LIVE])
+    far = f"running: {ended} of {total} members have ended, {failed} of them without success"
+    if found.live:
+        first = facts["waits_for"] = _live(txn, found)
+        return far + (f"; it waits for {_named(first[0])}" if first else ""), facts
+    left_ms = facts["given_up_in_ms"] = max(0, found.rings - now_ms)
+    return f"{far}; it is open, and given up in {left_ms // 1000} s unless something is added", facts
+
+
+def _show(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:
+    """Return a member, or None if it was purged, and the size of the spec that had to be read for it."""
+    raw = txn.get(Table.TASKS, id)
+    if raw is not None:
+        task = t.unpack(id, raw)
+        return show(txn, task, parts), task.spec_bytes
+    inner = group.read(txn, id)
+    return None if inner is None else show_group(inner), 0
+
+
+def _purged(id: bytes, home: bytes) -> dict[str, Any]:
+    """Nobody knows any more what it was."""
+    nothing = {"type": "", "queue": "", "priority": limits.PRIORITY_DEFAULT}
+    return {"id": id, **nothing, "state": PURGED, "group": home, "error": end_error(PURGED)}
+
+
+def _live(txn: ReadTxn, found: Group) -> list[list[Any]]:
+    """``[id, state]`` of the first members that have not ended."""
+    ids = dict.fromkeys([row.id for row in group.places(txn, found.id, b"", LOOKS_MAX)])
+    ends = [(id, end) for id in ids if (end := _end_of(txn, id)) is not None]
+    return [[id, state.name.lower()] for id, (state, _reason) in ends if state not in ENDS][:SHOWN_MAX]
+
+
+def _to_blame(txn: ReadTxn, found: Group) -> list[list[Any]]:
+    """``[id, state]`` of the first ones that have failed; not of those that were skipped because of them."""
+    blamed: dict[bytes, str] = {}
+    causes = dependency_edges.RootCauses(txn)
+    for _place, id, is_step, _is_again in group.places(txn, found.id, b"", LOOKS_MAX):
+        state, reason = _end_of(txn, id) or (State.COMPLETED, 0)
+        if state in ENDS and state is not State.COMPLETED and reason not in NO_FAILURE and not is_step:
+            cause = causes.of(id)
+            state, _reason = _end_of(txn, cause) or (state, 0)
+            blamed[cause] = state.name.lower()
+            if len(blamed) == SHOWN_MAX:
+                break
+    return [[id, state] for id, state in blamed.items()]
+
+
+def _end_of(txn: ReadTxn, id: bytes) -> tuple[State, int] | None:
+    """State and reason of a member; None: it was purged."""
+    raw = txn.get(Table.TASKS, id)
+    if raw is not None:
+        return t.state_of(raw), t.reason_of(raw)
+    inner = group.read(txn, id)
+    return None if inner is None else (inner.state, inner.reason)
+
+
+def _named(member: list[Any]) -> str:
+    id, state = member
+    return f"{id.hex()}, which is {state}"

@@ -1,0 +1,39 @@
+"""The size of a bulk job's next slice, which the leader chooses before it proposes the slice."""
+
+from __future__ import annotations
+
+from itertools import accumulate, takewhile
+
+from tq import limits
+from tq.model.enums import JOB_CANCEL
+from tq.statemachine.tasks.bulk_jobs import LOOKS, Job, is_meant
+from tq.statemachine.tasks.task import unpack
+from tq.statemachine.views.filters import Filter
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+
+def slice_limit(txn: ReadTxn, operation: bytes) -> int:
+    """Return the ``limit`` for the next step of an unfinished job.
+
+    The state machine lets one entry read ENTRY_READ_BYTES_MAX, and searching that many bytes of payloads would block
+    every node for too long. That limit cannot change, because old logs must replay identically. A job that searches
+    payloads therefore gets a shorter slice when the next tasks are large.
+    """
+    raw = txn.get(Table.JOBS, operation)
+    assert raw is not None, f"job {operation.hex()} is not unfinished"
+    job = Job.load(raw)
+    if not job.states_left or Filter.of_command(job.filter).payload is None:
+        return limits.JOB_SLICE_TASKS
+    if job.verb == JOB_CANCEL:
+        rows_per_task = LOOKS
+        rows = txn.scan_back(Table.TASKS, b"", job.last or None, limits.JOB_SLICE_TASKS * LOOKS)
+        sizes = (unpack(id, raw).spec_bytes if is_meant(raw, job.states_left, job.until_ms) else 0 for id, raw in rows)
+    else:
+        rows_per_task = 1
+        ids = [key[9:] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]
+        headers = txn.get_many(Table.TASKS, ids)
+        sizes = (unpack(id, headers[id]).spec_bytes for id in ids)
+    fitting = len(list(takewhile(lambda total: total <= limits.LIST_READ_BYTES_MAX, accumulate(sizes))))
+    # One more than fits, so that the job makes progress, and notices the end of its range.
+    return min(fitting // rows_per_task + 1, limits.JOB_SLICE_TASKS)

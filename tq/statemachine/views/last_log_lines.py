@@ -1,0 +1,89 @@
+"""The last log lines of attempts that timed out or crashed.
+
+A failed attempt's lines are part of the error that its worker reports. A timeout, a missed deadline and a crash are
+recorded by the broker instead, so the worker sends those lines separately. The leader stores them as a note
+(``key_values.py``), and this view joins them with the task's history.
+
+Rejected: a command that writes them into the history. It would need a new log entry format, and the first timeout after
+an upgrade would then make a rollback impossible.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq import limits
+from tq.model import cbor
+from tq.model.enums import State
+from tq.statemachine import key_values
+from tq.statemachine.attempts import history
+from tq.statemachine.tasks import task as t
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+KEEP_MS_MAX: Final = 7 * 86_400_000
+"""The leader removes the notes of a purged task. This limit also covers those that it misses, as during a failover."""
+
+_FENCES: Final = "fences"
+
+_ERRORS: Final = {
+    history.TIMED_OUT: None,  # The row has an error of its own.
+    history.CRASHED: ["WorkerLost", "the attempt's process crashed, or its lease expired"],
+    history.DEADLINE: ["DeadlinePassed", "the task's deadline passed while the attempt was running"],
+}
+
+
+def key_of(id: bytes, fence: int | str) -> str:
+    """Return the note's key. It is longer than the protocol allows, so no client can read or write the note."""
+    return f"last lines {id.hex()} {fence}".ljust(limits.KEY_CHARS_MAX + 1)
+
+
+def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes]:
+    """Return the notes that store the lines, if the attempt is running or ended without a report from its worker.
+
+    The second note lists the task's fences, so that ``keys_of_purged`` finds the lines when the history is gone.
+    """
+    raw = txn.get(Table.TASKS, id)
+    if raw is None:
+        return {}
+    task = t.unpack(id, raw)
+    rows = [row for row, _size in history.rows_back(txn, task)]
+    is_running = task.state is State.RUNNING and task.fence == fence
+    if not is_running and not any(row[1] == fence and row[0] in _ERRORS for row in rows):
+        return {}
+    fences = sorted({task.fence, *(row[1] for row in rows)})
+    return {key_of(id, fence): text.encode(), key_of(id, _FENCES): cbor.dumps(fences)}
+
+
+def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
+    """Return the keys of the notes that a purged task has left behind."""
+    note = key_values.read(txn, key_of(id, _FENCES))
+    return [] if note is None else [key_of(id, fence) for fence in (*cbor.loads(note[1]), _FENCES)]
+
+
+def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> None:
+    """Put the stored lines into the error of each attempt that has some."""
+    for attempt in attempts:
+        lines = _read(txn, id, attempt["outcome"], attempt["fence"])
+        if lines is not None:
+            attempt["error"] = [*(_ERRORS[attempt["outcome"]] or attempt["error"])[:2], lines]
+
+
+def added_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
+    """Return a task's error with the lines of the attempt that it describes."""
+    if error is None or error[2]:
+        return error
+    last = None
+    for row, _size in history.rows_back(txn, task):
+        if row[7] is not None:
+            last = row
+            break
+        if last is None and row[0] != history.STALE:
+            last = row
+    lines = None if last is None else _read(txn, task.id, last[0], last[1])
+    return error if lines is None else [*error[:2], lines]
+
+
+def _read(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
+    note = key_values.read(txn, key_of(id, fence)) if outcome in _ERRORS else None
+    return None if note is None else note[1].decode()

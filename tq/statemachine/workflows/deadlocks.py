@@ -1,0 +1,113 @@
+"""Whether a task would wait for itself, if it waited for another one.
+
+Dependencies alone form no circle: a new task depends on what was there. But a handler leaves its task to others while
+it runs (``delegation.py``), when some of them may depend on it already; and it keeps its order key meanwhile, for which
+they may wait. The same holds for a function that waits (``statemachine/durable/suspend.py``). So it is looked who waits
+for it, and then whether it would wait for one of these, or for one that needs a turn of theirs.
+
+All looks are short. What a handler returns is the last thing that was submitted, so what is wrong with it is near; and
+to look at all of a large group would cost each entry too much. Who needs a turn in one is found in line for that.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq.model.enums import ENDS, State
+from tq.model.task_spec import parse
+from tq.statemachine.limits import key_limits
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.workflows import dependency_edges, group
+from tq.statemachine.workflows.group import Group
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+LOOKS_MAX: Final = 100
+
+
+class Waiting:
+    """Those that wait for a task or group, itself included. turns: of each order key
+    that they have, by the id of its limit, who has it."""
+
+    def __init__(self, txn: ReadTxn, id: bytes) -> None:
+        self._txn = txn
+        self.ids: set[bytes] = set()
+        self.turns: dict[bytes, bytes] = {}
+        left = [id]
+        while left and len(self.ids) < LOOKS_MAX:
+            here = left.pop()
+            item = _live(txn, here)
+            if item is None or here in self.ids:
+                continue
+            self.ids.add(here)
+            if isinstance(item, Task) and item.limits is not None and item.limits.has_turn:
+                self.turns[item.limits.order] = here
+            if item.member is not None:
+                left.append(item.member.group)
+            left += [child.id for child in dependency_edges.children(txn, here, LOOKS_MAX)]
+
+    def circle(self, *ids: bytes) -> str | None:
+        """Why none of them would ever end if it waited for these, too."""
+        seen: set[bytes] = set()
+        left = list(reversed(ids))
+        while left and len(seen) < LOOKS_MAX + len(ids) - 1:
+            here = left.pop()
+            item = _live(self._txn, here)
+            if item is None or here in seen:
+                continue
+            seen.add(here)
+            if here in self.ids:
+                return f"{here.hex()} waits for it already"
+            if isinstance(item, Group):
+                left += [row.id for row in group.places(self._txn, here, b"", LOOKS_MAX)]
+                continue
+            if item.state is State.WAITING:
+                left += [parent for parent, _ in dependency_edges.undecided(self._txn, item)]
+            key = parse(self._txn.get(Table.SPECS, here) or b"").order_key if item.flags & t.LIMITED else None
+            holder = None if key is None else self.turn(item.queue, key)
+            if holder is not None:
+                return f"{here.hex()} {has_turn(key, holder)}"
+            if key is not None and item.limits is not None:  # it waits for who has the turn, too
+                first = key_limits.first_in_order(self._txn, item.limits.order)
+                left += [] if first is None else [first]
+        return self._turn_needed_in(set(ids))
+
+    def _turn_needed_in(self, ids: set[bytes]) -> str | None:
+        """By one of them, or a member of a group, where these are too many to be looked at: it stands in line for that
+        turn, among the last."""
+        for limit, holder in self.turns.items():
+            line = keys.in_order(limit)
+            for _, other in self._txn.scan_back(Table.KEYS, line, keys.after(line), LOOKS_MAX):
+                if other != holder and (other in ids or self._is_in(other, ids)):
+                    key = parse(self._txn.get(Table.SPECS, other) or b"").order_key
+                    return f"{other.hex()} {has_turn(key, holder)}"
+        return None
+
+    def _is_in(self, task: bytes, ids: set[bytes]) -> bool:
+        item = _live(self._txn, task)
+        while item is not None and item.member is not None:
+            if item.member.group in ids:
+                return True
+            item = group.read(self._txn, item.member.group)
+        return False
+
+    def turn(self, queue: int | None, key: str | None) -> bytes | None:
+        """Who of them has this order key."""
+        return (
+            None if queue is None or key is None else self.turns.get(key_limits.limit_id(key_limits.ORDER, queue, key))
+        )
+
+
+def has_turn(key: str | None, holder: bytes) -> str:
+    return (
+        f"has the order key {key!r} of task {holder.hex()}, which keeps it until all that it waits for has ended: "
+        "leave that key out there"
+    )
+
+
+def _live(txn: ReadTxn, id: bytes) -> Task | Group | None:
+    raw = txn.get(Table.TASKS, id)
+    item = group.read(txn, id) if raw is None else t.unpack(id, raw)
+    return None if item is None or item.state in ENDS else item

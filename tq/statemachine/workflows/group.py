@@ -1,0 +1,355 @@
+"""The record of a group, and how its members are counted.
+
+Theory. A group ends when it is closed and none of its members is live. To know that without a look at a million
+members, it has a count for each thing that a member can be (*column*). Each member says as what it is counted now, so
+to count it again is always right; ``moves.save`` does it whenever a member is written. An entry keeps the groups that
+it has touched in memory and writes each once, at its end (``group_transitions.py``).
+
+A *step* is a task whose result is not one of the group's, as all but the last of a chain: the group waits for it, and
+it is cancelled and retried with the group, but what becomes of it counts only by what it means for the others.
+
+**Each call has its place.** Two calls may be one task, by a unique key; then that one stands at both, and is counted and
+acted on at the first. A member that is purged alone keeps its place, where nothing is found then. (In states of older
+formats, calls that were another's had none, and purged members lost theirs.)
+
+All rows stand in KEYS:
+
+| key                  | value                                                                   |
+|----------------------|-------------------------------------------------------------------------|
+| group                | the fields of ``Group`` as CBOR                                         |
+| place in a group     | id of the task or group; its flags, STEP and AGAIN; and the id of the call, if that was another one |
+| work                 | CBOR [verb, group, place behind which it goes on, place up to which members are meant, argument]; of ABANDON see ``cancel.py``; of UNDO the id of the task |
+
+A member that is purged stays counted.
+
+Rejected: to look at all members when one ends (too slow); a row of counts for each state (nine rows written for one).
+"""  # noqa: W505 - a table
+
+from __future__ import annotations
+
+from collections.abc import Container
+from heapq import heappush
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+
+import attrs
+
+from tq.errors import InvalidState, TqError
+from tq.limits import BATCH_TASKS_MAX, ID_BYTES
+from tq.model import cbor
+from tq.model.enums import ENDS, NO_FAILURE, EventKind, State
+from tq.statemachine.commands import WORKFLOW_RULES, Timer
+from tq.statemachine.results import NO_QUEUE, NO_TYPE
+from tq.statemachine.tasks.task import IN_GROUP, Member, Task
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+if TYPE_CHECKING:
+    from tq.statemachine.apply_context import Entry
+
+UNNEEDED, STEP_LIVE, STEP_ENDED = range(len(State), len(State) + 3)
+"""Columns behind those of the states."""
+COLUMNS: Final = len(State) + 3
+UNCOUNTED: Final = 255
+STEP, AGAIN = 1, 2
+LIVE: Final = tuple(sorted(set(State) - ENDS))
+CANCEL, RETRY, RETRY_ALONE, PURGE, ABANDON, UNDO = range(6)
+"""What is done to all members, in slices; the last ones to a task or group alone (``cancel.py``,
+``statemachine/durable/undo.py``)."""
+WORK_END: Final = keys.after(keys.GROUP_WORK) or b""
+
+
+class Place(NamedTuple):
+    """``is_again``: its task has one before it."""
+
+    place: bytes
+    id: bytes
+    is_step: bool
+    is_again: bool
+
+
+@attrs.define(eq=False)
+class Group:
+    """Times are log time in ms; 0: none. ``state``: running, completed, cancelled or dead.
+
+    open_ms: given up if for so long nothing is added while no member is live; 0: it is closed. rings: its
+    timer. depth: groups round it. rows: members that are there. queues: of its members, and of theirs. others: places
+    of calls that were another's, and of members that were purged.
+    is_leaving: it goes with its last member.
+    retries: that have not come to all members yet. It has not ended until then: who
+    asked for one waits for its new end.
+    is_alone: in this entry, what was skipped because of it does not come back with it. is_touched: it is to be settled.
+    """
+
+    id: bytes
+    name: str
+    created: int
+    state: State = State.RUNNING
+    reason: int = 0
+    open_ms: int = 0
+    ended: int = 0
+    rings: int = 0
+    depth: int = 0
+    rows: int = 0
+    has_children: bool = False
+    is_cancelled: bool = False
+    is_abandoned: bool = False
+    is_leaving: bool = False
+    retries: int = 0
+    counts: list[int] = attrs.field(factory=lambda: [0] * COLUMNS)
+    queues: list[str] = attrs.field(factory=list)
+    others: int = 0
+    member: Member | None = None
+    is_alone: bool = False
+    is_touched: bool = False
+
+    def pack(self) -> bytes:
+        fields = attrs.astuple(self, recurse=False)
+        _id, name, created, state, reason, *rest, others, member, _is_alone, _is_touched = fields
+        rest += [others] if others else []  # as the rows of older formats, which have none
+        return cbor.dumps([name, created, int(state), int(reason), *rest, None if member is None else member.pack()])
+
+    @classmethod
+    def unpack(cls, id: bytes, raw: bytes) -> Self:
+        *fields, member = cbor.loads(raw)
+        group = cls(id, *fields)
+        group.state = State(group.state)
+        group.member = None if member is None else Member(*Member.PACKED.unpack(member))
+        return group
+
+    @property
+    def total(self) -> int:
+        """Members that it ever had, without steps."""
+        return sum(self.counts[:STEP_LIVE])
+
+    @property
+    def live(self) -> int:
+        return sum([self.counts[state] for state in LIVE]) + self.counts[STEP_LIVE] + self.retries
+
+    @property
+    def failures(self) -> int:
+        return sum([self.counts[state] for state in ENDS]) - self.counts[State.COMPLETED]
+
+
+# ---- what is there ------------------------------------------------------------------------------------
+
+
+def read(txn: ReadTxn, id: bytes) -> Group | None:
+    raw = txn.get(Table.KEYS, keys.group(id))
+    return None if raw is None else Group.unpack(id, raw)
+
+
+def load(entry: Entry, id: bytes) -> Group | None:
+    """To be changed: it is written at the end of the entry."""
+    found = entry.groups.get(id)
+    if found is None:
+        found = read(entry.txn, id)
+        if found is not None:
+            entry.groups[id] = found
+            entry.has_news = True
+    return found
+
+
+def must_load(entry: Entry, id: bytes) -> Group:
+    """One that something else in the state names."""
+    found = load(entry, id)
+    assert found is not None, f"the state names group {id.hex()}, which is not there"
+    return found
+
+
+def touch(entry: Entry, group: Group) -> None:
+    """It may have to end, go on or leave now."""
+    if not group.is_touched:
+        group.is_touched = True
+        heappush(entry.unsettled, group.id)
+
+
+def write(entry: Entry, group: Group) -> None:
+    entry.txn.put(Table.KEYS, keys.group(group.id), group.pack())
+
+
+def emit(entry: Entry, kind: EventKind, group: Group, extra: object = None) -> None:
+    entry.events.add(int(kind), group.id, NO_QUEUE, NO_TYPE, 0, extra)
+
+
+def places(txn: ReadTxn, group: bytes, behind: bytes, most: int) -> list[Place]:
+    """In the order of submission. Of one that was purged nothing else is there."""
+    line = keys.members(group)
+    rows = txn.scan(Table.KEYS, line + behind + b"\x00", keys.after(line), most)
+    return [
+        Place(key[len(line) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & AGAIN))
+        for key, raw in rows
+    ]
+
+
+def member_at(txn: ReadTxn, group: bytes, place: bytes) -> bytes | None:
+    raw = txn.get(Table.KEYS, keys.members(group) + place)
+    return None if raw is None else raw[:ID_BYTES]
+
+
+def has_place(txn: ReadTxn, group: bytes, calls: Container[bytes]) -> bool:
+    """One of these calls, of a single request, was another's task, and was given its place not long ago."""
+    line = keys.members(group)
+    rows = txn.scan_back(Table.KEYS, line, keys.after(line), BATCH_TASKS_MAX)
+    return any(raw[ID_BYTES + 1 :] in calls for _key, raw in rows)
+
+
+def state_of(txn: ReadTxn, id: bytes) -> State | None:
+    group = read(txn, id)
+    return None if group is None else group.state
+
+
+def has_work(txn: ReadTxn) -> bool:
+    return txn.first(Table.KEYS, keys.GROUP_WORK, WORK_END) is not None
+
+
+def content_hash(name: str) -> bytes:
+    """In the tombstone of a group; no task has one like it."""
+    return b"g" + keys.hashed(name)
+
+
+def is_of_group(content: bytes) -> bool:
+    return len(content) == 1 + keys.HASH_BYTES
+
+
+# ---- its timer: one while it is open, another one when it has ended -------------------------------------
+
+
+def wake(entry: Entry, group: Group, wait_ms: int) -> None:
+    """In so long, if nothing happens."""
+    sleep(entry, group)
+    group.rings = entry.time_ms + wait_ms
+    entry.txn.put(Table.TIMERS, _timer(group), b"")
+
+
+def sleep(entry: Entry, group: Group) -> None:
+    if group.rings:
+        entry.txn.delete(Table.TIMERS, _timer(group))
+        group.rings = 0
+
+
+def close(entry: Entry, group: Group) -> None:
+    """Only its running members may add to it."""
+    if group.open_ms:
+        sleep(entry, group)
+        group.open_ms = 0
+        touch(entry, group)
+
+
+def _timer(group: Group) -> bytes:
+    return keys.timer(Timer.GROUP_OPEN if group.open_ms else Timer.GROUP_KEPT, group.rings, group.id)
+
+
+# ---- members ------------------------------------------------------------------------------------------
+
+
+def join(entry: Entry, item: Task | Group, member: Member, call: bytes = b"") -> None:
+    """The caller has it counted; to save a task does it. call: its id, if that was another one."""
+    group = must_load(entry, member.group)
+    item.member = member
+    if isinstance(item, Task):
+        item.flags |= IN_GROUP
+    group.rows += 1
+    entry.txn.put(Table.KEYS, keys.members(group.id) + member.place, item.id + bytes((member.is_step * STEP,)) + call)
+
+
+def join_again(entry: Entry, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
+    """Another call that is a task which has its place."""
+    place = keys.PLACE.pack(*entry.next_place())
+    group.others += 1
+    entry.txn.put(Table.KEYS, keys.members(group.id) + place, id + bytes((is_step * STEP | AGAIN,)) + call)
+
+
+def count(entry: Entry, item: Task | Group, member: Member) -> None:
+    """As what it is now."""
+    column = _column(item, member)
+    if column == member.counted:
+        return
+    group = must_load(entry, member.group)
+    if member.counted != UNCOUNTED:
+        group.counts[member.counted] -= 1
+    group.counts[column] += 1
+    member.counted = column
+    touch(entry, group)
+
+
+def stay_alone(entry: Entry, member: Member) -> None:
+    """If the group goes on in this entry, nothing comes back with it."""
+    group = must_load(entry, member.group)
+    group.is_alone = True
+
+
+def give_place(entry: Entry, task: Task, member: Member) -> Member:
+    """To one that replaces it. The caller saves both."""
+    group = must_load(entry, member.group)
+    group.counts[member.counted] -= 1
+    group.rows -= 1
+    task.member = None
+    task.flags &= ~IN_GROUP
+    return Member(member.group, member.place, member.is_step, UNCOUNTED)
+
+
+def leave(entry: Entry, member: Member) -> None:
+    """It is purged."""
+    group = must_load(entry, member.group)
+    group.rows -= 1
+    if entry.state_format >= WORKFLOW_RULES and not group.is_leaving:
+        group.others += 1
+    else:
+        entry.txn.delete(Table.KEYS, keys.members(group.id) + member.place)
+    touch(entry, group)
+
+
+def clear(entry: Entry, group: Group, place: bytes) -> None:
+    """It leaves, and here stands no member."""
+    entry.txn.delete(Table.KEYS, keys.members(group.id) + place)
+    group.others -= 1
+    touch(entry, group)
+
+
+def _column(item: Task | Group, member: Member) -> int:
+    if member.is_step:
+        return STEP_ENDED if item.state in ENDS else STEP_LIVE
+    return UNNEEDED if item.reason in NO_FAILURE else int(item.state)
+
+
+# ---- what can be done to it: at once as far as it is the group's, the members follow --------------------
+
+
+def cancel(entry: Entry, group: Group, grace_ms: int) -> None:
+    """It takes no more members, and ends as cancelled whatever they become."""
+    if group.state in ENDS:
+        return
+    close(entry, group)
+    group.is_cancelled = True
+    _have_done(entry, group, CANCEL, grace_ms)
+
+
+def retry(entry: Entry, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
+    """What failed begins anew."""
+    if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failures):
+        return InvalidState(f"group {group.id.hex()} has no failed members")
+    group.retries += 1
+    group.is_alone |= is_alone
+    _have_done(entry, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
+    return None
+
+
+def purge(entry: Entry, group: Group) -> TqError | None:
+    if group.state not in ENDS:
+        return InvalidState(f"group {group.id.hex()} has not ended and cannot be purged: cancel it first")
+    group.is_leaving = True
+    _have_done(entry, group, PURGE, 0)
+    return None
+
+
+def _have_done(entry: Entry, group: Group, verb: int, argument: int) -> None:
+    touch(entry, group)
+    until = keys.PLACE.pack(*entry.next_place())
+    put_work(entry, [verb, group.id, b"", until, argument])
+
+
+def put_work(entry: Entry, work: list[Any]) -> None:
+    """Behind all others."""
+    entry.has_news = True
+    entry.txn.put(Table.KEYS, keys.group_work(keys.PLACE.pack(*entry.next_place())), cbor.dumps(work))

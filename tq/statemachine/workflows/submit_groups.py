@@ -1,0 +1,423 @@
+"""SUBMIT_GROUPS: who joins which group, judged before anything is written.
+
+A member is a task or a group of the same submission. If it was a duplicate, the one that was there before is meant:
+that is in the group already, or joins it. So a submission may be sent again; and a group whose members all stand in
+another one of the same name is that one. A call that means what another call of the group means has a place of its own.
+
+Nothing may wait for itself. Within a submission cycles are looked for (``graph.py``). What joins a group that was there
+before may, all the way up, only depend on earlier members of it, on what one of these depends on, and on what can never
+wait for it: tasks that completed or depend on nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sized
+from typing import Any, NamedTuple
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError, to_wire
+from tq.model import cbor
+from tq.model.enums import EventKind, State, SubmitOutcome
+from tq.model.task_spec import Spec, check_name
+from tq.statemachine.apply_context import Entry
+from tq.statemachine.commands import WORKFLOW_RULES
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.id_resolution import References
+from tq.statemachine.tasks.task import Member, Task
+from tq.statemachine.tasks.transitions import load, must_load, save
+from tq.statemachine.workflows import dependency_edges, group
+from tq.statemachine.workflows.deadlocks import LOOKS_MAX, Waiting, has_turn
+from tq.statemachine.workflows.group import Group
+from tq.store import keys
+from tq.store.tables import Table
+
+Item = Any  # SubmitItem, see answers.py
+
+
+class Wanted(NamedTuple):
+    id: bytes
+    name: str | None
+    open_ms: int | None
+    members: list[bytes]
+    steps: list[bytes]
+
+    @property
+    def named(self) -> list[bytes]:
+        return [*self.members, *self.steps]
+
+
+class Joining(NamedTuple):
+    """What a group gets. ``group``: None: it is new. ``new``: who joins, and whether as a step. ``calls``: those that
+    get a place, and what each means. ``height``: of groups in each other."""
+
+    wanted: Wanted
+    group: Group | None
+    new: dict[bytes, bool]
+    calls: dict[bytes, bytes]
+    queues: set[str]
+    height: int
+
+
+class Grouping:
+    """Of one submission. ``items``: what is answered of each group. ``made``: the tasks that the submission creates; it
+    and ``references`` are filled by whoever judges the tasks."""
+
+    def __init__(
+        self,
+        entry: Entry,
+        rows: list[list[Any]],
+        by: list[Any] | None,
+        specs: Mapping[bytes, Spec],
+        made: Mapping[bytes, tuple[Spec, bytes, State]],
+        references: References,
+    ) -> None:
+        self._entry = entry
+        self._by = by
+        self._specs = specs
+        self._made = made
+        self._references = references
+        self._joining: dict[bytes, Joining] = {}  # inner ones first
+        self._homes: dict[bytes, bytes] = {}  # of who joins a group: which
+        self._grown: bytes | None = None  # the group that was there before and gets members
+        self._places: dict[bytes, int] = {}
+        self._gives_places = entry.state_format >= WORKFLOW_RULES  # to each call
+        self.items: list[Item] = [None] * len(rows)
+        self.led: set[int] = set()  # places of what was refused only because of others
+        self.wanted: dict[bytes, Wanted] = {}
+        named: set[bytes] = set()
+        for place, row in enumerate(rows):
+            wanted = Wanted(*row)
+            if by is not None and wanted.id == by[0]:
+                home = self._home_of(by[0])
+                if home is None:
+                    self.items[place] = _refused(InvalidState(f"task {by[0].hex()} is in no group"))
+                    continue
+                wanted = wanted._replace(id=home)
+            twice = not named.isdisjoint(wanted.named) or len(set(wanted.named)) < len(wanted.named)
+            named.update(wanted.named)
+            if wanted.id in specs or wanted.id in self.wanted:
+                self.items[place] = _refused(
+                    InvalidRequest(f"two things in this request have the id {wanted.id.hex()}")
+                )
+            elif twice:
+                self.items[place] = _refused(
+                    InvalidRequest("a task or group of this request is named twice: each is in one group at most")
+                )
+            else:
+                self.wanted[wanted.id] = wanted
+                self._places[wanted.id] = place
+
+    @property
+    def is_refused(self) -> bool:
+        return any(item[3] is not None for item in self.items)
+
+    def is_new(self, id: bytes) -> bool:
+        """A group that was judged, and is made by this submission."""
+        joining = self._joining.get(id)
+        return joining is not None and joining.group is None
+
+    def refuse(self, id: bytes, error: TqError) -> None:
+        self.items[self._places[id]] = _refused(error)
+        self._references.refuse(id, error.message)
+
+    def judge(self, id: bytes) -> None:
+        """All that it names were judged."""
+        refused = self._references.refused(self.wanted[id].named)
+        if refused is not None:
+            self._references.blame(id, refused)
+            self.refuse(id, InvalidRequest(f"its member {refused[0].hex()} was refused: {refused[1]}"))
+            self.led.add(self._places[id])
+            return
+        try:
+            outcome, state, meant = self._judge(self.wanted[id])
+        except TqError as error:
+            self.refuse(id, error)
+        else:
+            self.items[self._places[id]] = [int(outcome), int(state), meant, None]
+            self._references.put(id, meant)
+
+    # ---- judging. Raises TqError -------------------------------------------------------------------------
+
+    def _judge(self, wanted: Wanted) -> tuple[SubmitOutcome, State, bytes]:
+        entry, id = self._entry, wanted.id
+        meant = {named: self._meant(named) for named in wanted.named}  # who is refused is said before whose id is taken
+        found = group.load(entry, id)
+        if found is None:
+            gone = entry.txn.get(Table.TOMBSTONES, id)
+            if gone is not None:
+                return self._purged(wanted, meant, *cbor.loads(gone)[:2])
+            if entry.txn.get(Table.TASKS, id) is not None:
+                raise Conflict(f"the id {id.hex()} is taken by a task")
+            if wanted.name is None:
+                raise NotFound(f"there is no group {id.hex()}", detail={"purged": False})
+            check_name("groups.name", wanted.name)
+        elif wanted.name not in (None, found.name):
+            raise Conflict(f"the id {id.hex()} is taken by the group {found.name!r}")
+        steps = set(wanted.steps)
+        new: dict[bytes, bool] = {}
+        known: set[bytes] = set()  # calls that mean a member which was there before
+        homes: set[bytes] = set()
+        queues: set[str] = set()
+        for named, one in meant.items():
+            home = self._home(one, named, found)
+            if home is None:
+                new.setdefault(one, named in steps)
+                inner = self._joining.get(one)
+                queues |= {self._specs[named].queue} if inner is None else inner.queues
+            elif home != id:
+                homes.add(home)
+            else:
+                known.add(named)
+        if homes:
+            return self._other(wanted, meant, homes, new)
+        has_others = self._gives_places and found is not None and self._has_others(found, wanted, new)
+        calls = {named: one for named, one in meant.items() if named not in known or (has_others and named != one)}
+        if calls and found is not None:
+            self._check_addition(found, new)
+        height = 1 + max([self._joining[inner].height for inner in new if inner in self._joining], default=0)
+        self._check_bounds(found, calls if self._gives_places else new, queues, height)
+        self._joining[id] = Joining(wanted, found, new, calls, queues, height)
+        self._homes |= dict.fromkeys(new, id)
+        return (
+            (SubmitOutcome.CREATED, State.RUNNING, id) if found is None else (SubmitOutcome.DUPLICATE, found.state, id)
+        )
+
+    def _has_others(self, found: Group, wanted: Wanted, new: Mapping[bytes, bool]) -> bool:
+        """Calls that mean members of the group are others than those that made them, and not the same ones, sent
+        again."""
+        return wanted.name is None and (bool(new) or not group.has_place(self._entry.txn, found.id, set(wanted.named)))
+
+    def _meant(self, named: bytes) -> bytes:
+        meant = self._references.get(named)
+        if meant is None:
+            raise InvalidRequest(f"its member {named.hex()} is neither a task nor a group of this request")
+        heir = self._references.resolve(named)
+        return meant if heir == meant or self._home_of(meant) is not None else heir
+
+    def _purged(
+        self, wanted: Wanted, meant: dict[bytes, bytes], content: bytes, state: int
+    ) -> tuple[SubmitOutcome, State, bytes]:
+        """Its tombstone: it was sent again, or the id is used for something else."""
+        is_other = (
+            content != group.content_hash(wanted.name) if wanted.name is not None else not group.is_of_group(content)
+        )
+        if is_other or any(one in self._made or self.is_new(one) for one in meant.values()):
+            raise Conflict(f"the id {wanted.id.hex()} is taken by something that has ended and was purged")
+        return SubmitOutcome.DUPLICATE, State(state), wanted.id
+
+    def _home(self, id: bytes, named: bytes, found: Group | None) -> bytes | None:
+        """The group in which it is, or was; None: it may join one."""
+        if id in self._homes:
+            return self._homes[id]
+        if id in self._made or self.is_new(id):
+            return None
+        task = load(self._entry, id)
+        inner = group.load(self._entry, id) if task is None else None
+        member = task.member if task is not None else inner.member if inner is not None else None
+        if member is not None:
+            return member.group
+        if task is not None and self._entry.queues.text(task.queue) == self._specs[named].queue:
+            if found is None or _can_never_wait(task):
+                return None
+            raise Conflict(
+                f"its member {named.hex()} means a task that waits for others: that can only join a new group"
+            )
+        if inner is not None:
+            raise Conflict(f"its member {named.hex()} is a group that exists: one joins another only when it is made")
+        if task is not None:
+            raise Conflict(f"its member {named.hex()} means a task that exists, in another queue")
+        if found is not None:
+            return found.id
+        raise Conflict(f"its member {named.hex()} means a task that has ended and was purged")
+
+    def _other(
+        self, wanted: Wanted, meant: dict[bytes, bytes], homes: set[bytes], new: dict[bytes, bool]
+    ) -> tuple[SubmitOutcome, State, bytes]:
+        """Its members are in another one. If all of them are, and that has no more,
+        it was sent again with other ids."""
+        found = group.load(self._entry, min(homes))
+        if (
+            found is None
+            or len(homes) > 1
+            or new
+            or found.name != wanted.name
+            or found.rows != len(set(meant.values()))
+        ):
+            raise Conflict("some of its members are in another group already")
+        return SubmitOutcome.DUPLICATE, found.state, found.id
+
+    def _check_addition(self, found: Group, new: Iterable[bytes]) -> None:
+        id = found.id.hex()
+        if self._grown not in (None, found.id):
+            raise InvalidRequest("a request can add members to one group only that was there before")
+        self._grown = found.id
+        if found.is_cancelled:
+            raise InvalidState(f"group {id} was cancelled and takes no more members")
+        if self._by is not None and not self._adder_runs():
+            raise InvalidState(f"group {id} gets nothing from an attempt that is over")
+        if not found.open_ms and not self._is_inside(found):
+            raise InvalidState(f"group {id} is closed: only a task of it may add members, while it runs")
+        self._check_turns(found.id, new)
+        waiting = self._may_wait(found.id, new)
+        if waiting is not None:
+            raise InvalidRequest(
+                f"a new member of group {id} depends on {waiting.hex()}, which may itself wait for the group",
+                detail={"field": "depends_on"},
+            )
+
+    def _check_turns(self, id: bytes, new: Iterable[bytes]) -> None:
+        specs = [self._made[one][0] for one in new if one in self._made]
+        with_turns = [spec for spec in specs if spec.order_key is not None]
+        around = Waiting(self._entry.txn, id) if with_turns else None
+        for spec in with_turns:
+            assert around is not None
+            holder = around.turn(self._entry.queues.numbers.get(spec.queue), spec.order_key)
+            if holder is not None:
+                raise InvalidRequest(f"a new member of group {id.hex()} {has_turn(spec.order_key, holder)}")
+
+    def _home_of(self, id: bytes) -> bytes | None:
+        task = load(self._entry, id)
+        return None if task is None or task.member is None else task.member.group
+
+    def _adder_runs(self) -> bool:
+        task = None if self._by is None else load(self._entry, self._by[0])
+        return task is not None and task.state is State.RUNNING and self._by is not None and task.fence == self._by[1]
+
+    def _is_inside(self, found: Group) -> bool:
+        """Who adds is a task of the group, or of one in it."""
+        home = None if self._by is None else self._home_of(self._by[0])
+        return home is not None and _is_within(self._entry, home, found.id)
+
+    def _may_wait(self, id: bytes, new: Iterable[bytes]) -> bytes | None:
+        """The first on the way up from ``new`` that was there before, and may wait for the group."""
+        seen: set[bytes] = set()
+        left = list(new)
+        while left:
+            here = left.pop()
+            if here in seen:
+                continue
+            seen.add(here)
+            if here in self._made:
+                left += [parent for parent, _on in self._made[here][0].depends_on]
+            elif self.is_new(here):
+                left += self._joining[here].new
+            elif self._is_doubtful(id, here) and not self._waits_for(id, here):
+                return here
+        return None
+
+    def _is_doubtful(self, id: bytes, here: bytes) -> bool:
+        task = load(self._entry, here)
+        if task is None:
+            return group.state_of(self._entry.txn, here) not in (None, State.COMPLETED)
+        return not _can_never_wait(task) and (task.member is None or task.member.group != id)
+
+    def _waits_for(self, id: bytes, here: bytes) -> bool:
+        """One of its members does: so to have another one do so closes no circle."""
+        return any(
+            child.member is not None and _is_within(self._entry, child.member.group, id)
+            for child in dependency_edges.children(self._entry.txn, here, LOOKS_MAX)
+        )
+
+    def _check_bounds(self, found: Group | None, new: Sized, queues: set[str], height: int) -> None:
+        if (0 if found is None else sum(found.counts) + found.others) + len(new) > limits.GROUP_MEMBERS_MAX:
+            raise InvalidRequest(f"a group has at most {limits.GROUP_MEMBERS_MAX:,} members")
+        if height + (0 if found is None else found.depth) > limits.GROUP_DEPTH_MAX:
+            raise InvalidRequest(f"groups stand in each other at most {limits.GROUP_DEPTH_MAX} deep")
+        around = [] if found is None else _around(self._entry, found)
+        if (
+            any(len(queues.union(outer.queues)) > limits.GROUP_QUEUES_MAX for outer in around)
+            or len(queues) > limits.GROUP_QUEUES_MAX
+        ):
+            raise InvalidRequest(f"the members of a group are in at most {limits.GROUP_QUEUES_MAX} queues")
+
+    # ---- writing -----------------------------------------------------------------------------------------
+
+    def make(self) -> dict[bytes, Member]:
+        """The groups. Returns what the tasks that will be made are in them."""
+        entry = self._entry
+        members: dict[bytes, Member] = {}
+        calls: dict[bytes, bytes] = {}
+        for id, joining in reversed(self._joining.items()):  # outer ones first
+            found = joining.group
+            if found is None:
+                found = self._make_one(joining.wanted, members.pop(id, None))
+            elif joining.wanted.open_ms is None and not self._is_inside(found):
+                group.close(entry, found)
+            if (
+                joining.wanted.open_ms is not None and found.open_ms
+            ):  # to name an open one again keeps it open for longer
+                found.open_ms = joining.wanted.open_ms
+                group.wake(entry, found, found.open_ms)
+            steps = set(joining.wanted.steps)
+            for named, one in joining.calls.items():
+                if one in joining.new and one not in members:
+                    place = keys.PLACE.pack(*entry.next_place())
+                    members[one] = Member(id, place, joining.new[one], group.UNCOUNTED)
+                    calls[one] = b"" if named == one else named
+                elif self._gives_places:
+                    group.join_again(entry, found, one, named, is_step=named in steps)
+            for outer in _around(entry, found):
+                outer.queues = sorted(joining.queues.union(outer.queues))
+            group.touch(entry, found)
+            group.write(entry, found)
+        for id, member in members.items():
+            if id not in self._made:
+                task = must_load(entry, id)
+                group.join(entry, task, member, calls[id] if self._gives_places else b"")
+                save(entry, task)
+        return members
+
+    def _make_one(self, wanted: Wanted, member: Member | None) -> Group:
+        assert wanted.name is not None
+        entry = self._entry
+        made = entry.groups[wanted.id] = Group(wanted.id, wanted.name, entry.time_ms, open_ms=wanted.open_ms or 0)
+        entry.has_news = True
+        entry.counts.add(keys.COUNT_GROUPS, 1)
+        group.emit(entry, EventKind.GROUP_CREATED, made, wanted.name)
+        if member is not None:
+            made.depth = entry.groups[member.group].depth + 1
+            group.join(entry, made, member)
+            group.count(entry, made, member)
+        return made
+
+
+def inherited(entry: Entry, former: bytes, spec: Spec) -> Member | None:
+    """What a new task, which is in no group, is in the one of the task that it replaces
+    (``statemachine/tasks/debounce.py``)."""
+    task = must_load(entry, former)
+    if task.member is None:
+        return None
+    found = group.must_load(entry, task.member.group)
+    waits = spec.order_key is not None and Waiting(entry.txn, found.id).turn(task.queue, spec.order_key) is not None
+    if found.is_cancelled or waits:
+        return None
+    member = group.give_place(entry, task, task.member)
+    save(entry, task)
+    return member
+
+
+def _around(entry: Entry, found: Group) -> list[Group]:
+    """It, and the groups that it is in."""
+    around = [found]
+    while around[-1].member is not None:
+        around.append(group.must_load(entry, around[-1].member.group))
+    return around
+
+
+def _is_within(entry: Entry, home: bytes, id: bytes) -> bool:
+    """A group is this one, or in it."""
+    while home != id:
+        found = group.must_load(entry, home)
+        if found.member is None:
+            return False
+        home = found.member.group
+    return True
+
+
+def _can_never_wait(task: Task) -> bool:
+    return task.state is State.COMPLETED or not task.flags & t.HAS_PARENTS
+
+
+def _refused(error: TqError) -> Item:
+    outcome = SubmitOutcome.CONFLICT if isinstance(error, Conflict) else SubmitOutcome.INVALID
+    return [int(outcome), None, None, to_wire(error)]

@@ -1,0 +1,197 @@
+"""``memory_broker`` and ``inline``, which run a single-node broker in the test's process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import datetime
+from typing import Any, Final
+
+from tq.errors import NotFound
+from tq.model.enums import State
+from tq.model.task_spec import Spec, parse_each
+from tq.protocol import messages as m
+from tq.statemachine.views import queries
+from tq.store.txn import ReadTxn
+from tq.testing.simulation import LEASE_DEFAULT, Simulation, queues_of
+
+INLINE_S: Final = 30 * 86_400.0
+RETRIES_S: Final = 12 * 3_600.0  # of tasks that handlers submitted; results are kept for longer
+KEPT_S: Final = 365 * 86_400.0
+INLINE_RUNS_MAX: Final = 1_000
+INLINE_SLOTS: Final = 100  # handlers that wait for what they submitted hold one each
+
+
+class MemoryBroker(Simulation):
+    """An in-memory broker with a virtual clock. Create it with ``memory_broker()``, and use it in a ``with`` block.
+
+    Attributes:
+        seed: The random seed. The same seed and the same test produce the same run.
+        check: Whether tq's guarantees are verified at the end of the block.
+    """
+
+    def __enter__(self) -> MemoryBroker:
+        super().__enter__()
+        return self
+
+
+class Inline(Simulation):
+    """An in-memory broker for tests that runs each task as soon as the task is submitted.
+
+    To get an instance, use ``with inline(app) as broker``. Inside the block, ``app`` submits its tasks to this broker.
+    """
+
+    _reports = 0  # that were looked at
+
+    def begin(self, app: Any) -> None:
+        self._worker = self.run(app, concurrency=INLINE_SLOTS)
+        for queue in queues_of(app):  # a task for next week must not age the results of others
+            self.client.set_queue(queue, result_ttl=KEPT_S, finished_keep=KEPT_S)
+        self._simulated.shell.settle = self._run_all
+
+    def _run_all(self, brought: list[m.Message]) -> None:
+        """What the test has submitted runs to its end, and what is due meanwhile. Within
+        a handler that waits until it has ended.
+
+        The clock moves for these tasks and for retries, and not for what handlers submitted for later.
+        """
+        world = self._world
+        if world.is_in_handler:
+            return
+        asked = [id for message in brought for id in _ids_of(message)]
+        if world.turns.is_late:  # a handler may wait for this thread, which must not wait for all that runs
+            world.drive(lambda: False, 0)
+            world.turns.sleep_until(lambda: not any(job.id in asked for job in world.plain.stack))
+            return
+        runs_max = self._worker.stats["claimed"] + INLINE_RUNS_MAX
+        self._reports = len(self._history.records.reports)
+
+        def drive(ids: Callable[[], list[bytes]], seconds: float) -> None:
+            end_ms = world.true_wall_ms + seconds * 1000
+            world.drive(
+                lambda: (
+                    self._worker.stats["claimed"] > runs_max or not (self._has_work() or self._has_later(ids(), end_ms))
+                ),
+                seconds,
+            )
+
+        drive(lambda: asked, INLINE_S)
+        failed: list[bytes] = []
+        drive(lambda: self._add_failed(failed), RETRIES_S)
+
+    def _has_work(self) -> bool:
+        """Something runs, or can run now."""
+        if self._world.count(State.RUNNING) or not self._worker.is_idle:
+            return True
+        leader = self._world.leader()
+        return leader is None or self._worker.could_take(self._world.broker(leader).replica.applier.machine)
+
+    def _has_later(self, ids: list[bytes], end_ms: float) -> bool:
+        """One of them is to run later, and before that time. Forgets those that are not."""
+        leader = self._world.leader()
+        txn = None if leader is None else self._world.broker(leader).txn
+        while ids and txn is not None and not _is_scheduled(txn, ids[-1], end_ms):
+            ids.pop()
+        return bool(ids)
+
+    def _add_failed(self, ids: list[bytes]) -> list[bytes]:
+        reports = self._history.records.reports
+        ids += [bytes.fromhex(report.id) for report in reports[self._reports :] if report.outcome == "fail"]
+        self._reports = len(reports)
+        return ids
+
+
+def _ids_of(message: m.Message) -> list[bytes]:
+    match message:
+        case m.SubmitTask(specs=specs):
+            return [spec.id for spec in parse_each(specs) if isinstance(spec, Spec)]  # others were refused
+        case m.RetryTasks(ids=list(ids)):
+            return ids
+        case m.RunAgain(id=id):
+            return [id]
+        case _:
+            return []
+
+
+def _is_scheduled(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
+    try:
+        task = queries.get_task(txn, id, 0)
+    except NotFound:
+        return False
+    due_ms = task["due_ms"]  # of one that waits: its function sleeps
+    return task["state"] in ("scheduled", "waiting") and due_ms is not None and due_ms <= end_ms
+
+
+def memory_broker(
+    *,
+    seed: int = 0,
+    lease: float = LEASE_DEFAULT,
+    start: datetime | None = None,
+    check: bool = True,
+    answers: Mapping[Any, Any] = {},
+) -> MemoryBroker:
+    """Create a broker that runs in this process, with in-memory storage and a virtual clock.
+
+    It runs the real broker code. Virtual time passes only when the test calls a method such as ``advance``, or waits
+    for something such as a result.
+
+    Args:
+        seed: The random seed for IDs, jitter and ordering. The same seed and the same test produce the same run.
+        lease: The number of seconds after which an unresponsive worker loses its tasks, from 1 to 86,400. Defaults to
+            30.
+        start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC. Pass
+            ``datetime.now(UTC)`` if the code under test also reads the real clock.
+        check: Whether to verify tq's guarantees against what clients and handlers observed, at the end of the block.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+
+    Returns:
+        A ``MemoryBroker``, to be used in a ``with`` block.
+
+    Raises:
+        InvalidRequest: ``lease`` is out of range, ``start`` has no time zone, or a value in ``answers`` has the wrong
+            type.
+
+    Example:
+        ```python
+        with memory_broker() as broker:
+            broker.run(app)
+            handle = add.options(delay=3600).submit(2, 3)
+            broker.advance(7200)
+            assert handle.status().state == "completed"
+        ```
+    """
+    return MemoryBroker(1, seed=seed, lease=lease, start=start, check=check, answers=answers)
+
+
+@contextmanager
+def inline(
+    app: Any, *, seed: int = 0, start: datetime | None = None, answers: Mapping[Any, Any] = {}
+) -> Iterator[Inline]:
+    """Run the app's tasks as soon as they are submitted, for the duration of a ``with`` block.
+
+    Inside the block, ``submit`` returns when the task has finished. This is a ``memory_broker`` with a worker, so
+    serialization, deduplication, retries and timeouts work as in production. Delays and backoffs pass instantly, in
+    virtual time.
+
+    A task submitted by another task runs when the submitting task finishes or waits for it. If it has a delay, it runs
+    only when the test calls ``advance`` or waits for it. ``submit`` returns after at most 1,000 task runs or 30 virtual
+    days, even if work remains.
+
+    Args:
+        app: The ``App`` whose tasks to run.
+        seed: The random seed. The same seed and the same test produce the same run.
+        start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+
+    Yields:
+        An ``Inline`` object, which controls virtual time.
+
+    Example:
+        ```python
+        with inline(app):
+            assert add.submit(2, 3).result() == 5
+        ```
+    """
+    with Inline(1, seed=seed, start=start, answers=answers) as simulation:
+        simulation.begin(app)
+        yield simulation

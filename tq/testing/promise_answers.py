@@ -1,0 +1,49 @@
+"""``answers={allowed: True}``: in a test, each question of this promise is answered as soon as it is asked."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from tq import limits
+from tq.model.enums import COMPLETE, Reason
+from tq.statemachine.commands import Settle
+from tq.statemachine.views.listing import list_tasks
+from tq.testing.runtime import World
+
+WHO: Final = "the test"
+UNANSWERED: Final = Reason.UNANSWERED.name.lower()
+
+
+class Answers:
+    """An actor of the world. said: by type, content type and bytes of each answer."""
+
+    def __init__(self, world: World, answers: Mapping[Any, Any]) -> None:
+        self._world = world
+        self._said = {promise.name: promise.encoded(value) for promise, value in answers.items()}
+        self._seen = (0, 0)
+        self.sleeping = 0
+        self.sessions: dict[bytes, int] = {}
+
+    def pump(self) -> bool:
+        """Look at what is new. Whether anything was answered."""
+        leader = self._world.leader()
+        if leader is None:
+            return False
+        broker = self._world.broker(leader)
+        now = (id(broker), broker.applied_index)
+        if now == self._seen:
+            return False
+        self._seen = now
+        is_new = False
+        for name, answer in self._said.items():
+            waiting, _cursor = list_tasks(broker.txn, {"state": ["waiting"], "type": name}, limits.LIST_TASKS_MAX, None)
+            for task in waiting:
+                if task["reason"] == UNANSWERED:
+                    command = Settle(task["id"], [COMPLETE, [*answer]], WHO)
+                    broker.leadership.propose(command, 1, limits.KIB, lambda _answer, _index: None)
+                    is_new = True
+        return is_new
+
+    def due_ms(self) -> int | None:
+        return None

@@ -1,0 +1,154 @@
+"""Workers, nodes, keys and what was changed: looks, and the few things that can be done to them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import attrs
+
+from tq import limits
+from tq.auth.permissions import NAMES, ROLES
+from tq.client.models import FailureGroup, History, WorkerInfo
+from tq.client.operations.api_keys import KEEP_DEFAULT, Change, KeyInfo
+from tq.model import admin_options
+from tq.observability.node_diagnostics import Problem
+from tq.web.api.schemas import Choice, Either, Flag, Line, Many, Name, Number, Text, Whole, kinds_of
+from tq.web.api.tasks import MOMENT
+from tq.web.overview import look
+from tq.web.request_context import RequestContext
+
+Report = dict[str, Any]
+
+
+@attrs.frozen
+class Workers:
+    items: list[WorkerInfo]
+
+
+async def list_workers(context: RequestContext) -> Workers:
+    """List the open worker sessions, with the tasks that they accept and are running."""
+    return Workers(await context.client.workers())
+
+
+@attrs.frozen
+class Sessions:
+    """Ids of those that were told."""
+
+    items: list[str]
+
+
+async def drain_worker(context: RequestContext, name: Annotated[str, Name()]) -> Sessions:
+    """Ask a worker, identified by its name or session ID, to finish its running tasks and exit."""
+    return Sessions(await context.client.drain_worker(name))
+
+
+async def get_stats(context: RequestContext) -> Report:
+    """Return the counters and gauges of the node that serves the request."""
+    return await context.client.stats()
+
+
+@attrs.frozen
+class Failures:
+    items: list[FailureGroup]
+
+
+async def list_failures(context: RequestContext) -> Failures:
+    """List failures grouped by error and code location, starting with the group that has the most dead tasks.
+
+    To retry or purge a group's tasks, use its ``queue``, ``type``, ``error`` and ``place`` as the filter.
+    """
+    return Failures(await context.client.failures())
+
+
+async def get_history(
+    context: RequestContext, day: Annotated[bool, Flag()] = False, queue: Annotated[str | None, Name()] = None
+) -> History:
+    """Return task activity for the last hour or the last day.
+
+    The data covers all queues by default. History for a single ``queue`` is available only for the busiest queues.
+    """
+    return await context.client.history(day=day, queue=queue)
+
+
+async def get_cluster(context: RequestContext) -> Report:
+    """Return the leader, each node's replication progress and the number of node failures the cluster tolerates."""
+    return await context.client.cluster_status()
+
+
+@attrs.frozen
+class Problems:
+    """What somebody should look after, the worst first."""
+
+    items: list[Problem]
+
+
+async def list_problems(context: RequestContext) -> Problems:
+    """List the problems that need attention, most severe first. The list is empty if none were found."""
+    return Problems((await look(context)).problems)
+
+
+@attrs.frozen
+class Leader:
+    leader: str
+
+
+async def transfer_leadership(context: RequestContext, to: Annotated[str | None, Name()] = None) -> Leader:
+    """Transfer leadership to the node ``to``, or by default to the most up-to-date follower."""
+    return Leader(await context.client.transfer_leadership(to))
+
+
+# ---- keys --------------------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class Keys:
+    items: list[KeyInfo]
+
+
+KEY: Final = Line(limits.KEY_CHARS_MAX)
+
+
+async def list_keys(context: RequestContext) -> Keys:
+    """List all API keys, oldest first, including expired and revoked keys that are still retained."""
+    return Keys(await context.client.list_keys())
+
+
+async def create_key(
+    context: RequestContext,
+    name: Annotated[str, Name()],
+    role: Annotated[
+        str | list[str], Either(string=Choice(*ROLES), array=Many(Choice(*NAMES), 1, len(NAMES), is_set=True))
+    ] = "app",
+    queues: Annotated[list[str] | None, Many(Name(), 0, limits.KEY_QUEUES_MAX)] = None,
+    **more: Annotated[Any, kinds_of(admin_options.KEY)],
+) -> KeyInfo:
+    """Create an API key. The response contains the secret, which cannot be retrieved later."""
+    return await context.client.create_key(name, role, queues=queues or (), **more)
+
+
+async def revoke_key(context: RequestContext, key: Annotated[str, KEY]) -> KeyInfo:
+    """Revoke an API key immediately, by its name or ID."""
+    return await context.client.revoke_key(key)
+
+
+async def rotate_key(
+    context: RequestContext, key: Annotated[str, KEY], keep: Annotated[float, Number()] = KEEP_DEFAULT
+) -> KeyInfo:
+    """Give an API key a new secret. The old secret stays valid for ``keep`` seconds."""
+    return await context.client.rotate_key(key, keep=keep)
+
+
+@attrs.frozen
+class Audit:
+    items: list[Change]
+
+
+async def list_audit(
+    context: RequestContext,
+    by: Annotated[str | None, KEY] = None,
+    what: Annotated[str | None, Text(1, limits.NAME_CHARS_MAX, "[a-z_.]+", "as queue.set, or its beginning")] = None,
+    since: Annotated[float | None, MOMENT] = None,
+    limit: Annotated[int, Whole(1, limits.AUDIT_PAGE_MAX)] = 100,
+) -> Audit:
+    """List the audit log entries, newest first."""
+    return Audit(await context.client.audit(by=by, what=what, since=since, limit=limit))

@@ -1,0 +1,87 @@
+"""Schedules: tasks that the cluster submits by time."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Annotated, Any, Final
+
+import attrs
+
+from tq.client.operations.schedules import CronInfo, CronSpec
+from tq.client.specs import TaskSpec
+from tq.errors import InvalidRequest, NotFound
+from tq.model.admin_options import SCHEDULE
+from tq.web.api.schemas import Line, Name, kinds_of
+from tq.web.api.tasks import TASK, State
+from tq.web.request_context import RequestContext
+
+CronName = Annotated[str, Name()]
+SHOWN: Final = 100
+_KINDS: Final = kinds_of(SCHEDULE)
+WHEN: Final = {field.name: _KINDS[field.name] for field in attrs.fields(CronSpec) if field.name in _KINDS}
+
+
+@attrs.frozen
+class Crons:
+    items: list[CronInfo]
+
+
+async def list_crons(context: RequestContext) -> Crons:
+    """List all schedules by name, with their next and last runs."""
+    return Crons(await context.client.crons())
+
+
+async def screen(context: RequestContext, name: str, after: str) -> dict[str, Any]:
+    """Values of its template: a page behind the name ``after``, or from ``name`` on."""
+    crons = await context.client.crons(limit=SHOWN + 1, after=after or name)
+    if name:
+        with suppress(NotFound, InvalidRequest):
+            crons.insert(0, await context.client.get_cron(name))
+    return {
+        "crons": crons[:SHOWN],
+        "next": crons[SHOWN - 1].name if len(crons) > SHOWN else "",
+        "name": name,
+        "after": after,
+    }
+
+
+async def get_cron(context: RequestContext, name: CronName) -> CronInfo:
+    """Return a schedule."""
+    return await context.client.get_cron(name)
+
+
+async def set_cron(
+    context: RequestContext,
+    name: CronName,
+    expression: Annotated[str, Line()],
+    task: Annotated[TaskSpec, TASK],
+    tz: Annotated[str, Line()] = "UTC",
+    **when: Annotated[Any, WHEN],
+) -> CronInfo:
+    """Create or update a schedule that submits ``task`` periodically.
+
+    Examples of schedule expressions are ``0 3 * * *`` and ``@every 90s``.
+    """
+    return await context.client.set_cron_spec(CronSpec(name, expression, task, tz, **when))
+
+
+async def remove_cron(context: RequestContext, name: CronName) -> None:
+    """Delete a schedule. Tasks that it has already submitted are not affected."""
+    await context.client.remove_cron(name)
+
+
+async def run_cron(context: RequestContext, name: CronName) -> State:
+    """Submit a schedule's task now, even if an earlier run has not finished."""
+    return State(await context.client.run_cron(name), "pending")
+
+
+async def pause_cron(
+    context: RequestContext, name: CronName, reason: Annotated[str | None, Name(500)] = None
+) -> CronInfo:
+    """Pause a schedule. Runs missed while it is paused are skipped."""
+    return await context.client.pause_cron(name, reason)
+
+
+async def resume_cron(context: RequestContext, name: CronName) -> CronInfo:
+    """Resume a paused schedule."""
+    return await context.client.resume_cron(name)

@@ -1,0 +1,41 @@
+"""Groups of tasks. To cancel, retry, explain or forget one, give its id where a task's may stand."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from tq import limits
+from tq.client.operations.groups import GroupInfo
+from tq.errors import WaitTimeout
+from tq.web.api.schemas import Whole
+from tq.web.api.tasks import Cursor, Id, Tasks, Wait, cursor_text, known_cursor, place
+from tq.web.request_context import RequestContext
+
+
+async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInfo:
+    """Return a group with the number of members in each state.
+
+    ``wait`` is the maximum number of seconds to wait for the group to finish.
+    """
+    if wait:
+        try:
+            await (await context.patient()).wait(id, wait)
+        except WaitTimeout:
+            pass  # it is shown as it is
+    return await context.client.group(id)
+
+
+async def list_members(
+    context: RequestContext,
+    id: Id,
+    limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100,
+    cursor: Cursor = None,
+) -> Tasks:
+    """List a group's members with their results, in submission order.
+
+    ``step`` is true if a member's result is not part of the group's result. ``members`` is set if the member is itself
+    a group.
+    """
+    with known_cursor(cursor):
+        page = await context.client.group_members(id, limit=limit, cursor=place(cursor))
+    return Tasks(page.tasks, cursor_text(page.cursor), page.index)

@@ -1,0 +1,103 @@
+"""Cancels, retries and purges of many tasks: the broker works them off as jobs, and
+who began one may look, or stop it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, Final
+
+import anyio
+import attrs
+
+from tq import limits
+from tq.client.models import DryRun, Job
+from tq.web.api.schemas import Flag, Whole
+from tq.web.api.tasks import MOMENT, Grace, Id, Seconds, SomeFilter
+from tq.web.request_context import RequestContext
+
+LOOK_S: Final = 1.0
+"""So long a job is waited for."""
+Most = Annotated[int | None, Whole(1)]
+AsOf = Annotated[float | None, MOMENT]
+Dry = Annotated[bool, Flag()]
+
+
+async def cancel_tasks(
+    context: RequestContext,
+    filter: SomeFilter,
+    limit: Most = None,
+    as_of: AsOf = None,
+    grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000,
+    dry_run: Dry = False,
+) -> Job | DryRun:
+    """Cancel all unfinished tasks that match a filter, newest first.
+
+    Like ``retry`` and ``purge``, this request starts a bulk operation and returns its progress within a second. Use
+    ``/jobs/{id}`` to follow the operation after that. ``dry_run`` only counts the matching tasks. To exclude tasks that
+    arrive after a dry run, pass the ``as_of`` value from its response.
+    """
+    if dry_run:
+        return await context.client.dry_run("cancel", limit=limit, **filter)
+    return await _begun(context.client.cancel_where, limit=limit, as_of=as_of, grace=grace, **filter)
+
+
+async def retry_tasks(
+    context: RequestContext,
+    filter: SomeFilter,
+    limit: Most = None,
+    as_of: AsOf = None,
+    delay: Seconds = 0,
+    dry_run: Dry = False,
+) -> Job | DryRun:
+    """Start a bulk operation that retries all dead, cancelled, expired and skipped tasks that match a filter."""
+    if dry_run:
+        return await context.client.dry_run("retry", limit=limit, **filter)
+    return await _begun(context.client.retry_where, limit=limit, as_of=as_of, delay=delay, **filter)
+
+
+async def purge_tasks(
+    context: RequestContext, filter: SomeFilter, limit: Most = None, as_of: AsOf = None, dry_run: Dry = False
+) -> Job | DryRun:
+    """Start a bulk operation that deletes all finished tasks that match a filter."""
+    if dry_run:
+        return await context.client.dry_run("purge", limit=limit, **filter)
+    return await _begun(context.client.purge_where, limit=limit, as_of=as_of, **filter)
+
+
+@attrs.frozen
+class Jobs:
+    """Those under way, then those that are over, the latest first."""
+
+    items: list[Job]
+
+
+async def list_jobs(context: RequestContext, limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100) -> Jobs:
+    """List the running bulk operations, followed by the most recently finished ones."""
+    return Jobs(await context.client.jobs(limit=limit))
+
+
+async def get_job(context: RequestContext, id: Id) -> Job:
+    """Return a bulk operation's progress, or the reason why it ended.
+
+    ``id`` is the ``operation`` value from the response that started the operation.
+    """
+    return await context.client.get_job(id)
+
+
+async def stop_job(context: RequestContext, id: Id) -> Job:
+    """Stop a bulk operation without undoing the changes that it has already made."""
+    return await context.client.stop_job(id)
+
+
+async def _begun(begin: Callable[..., Any], **options: Any) -> Job:
+    """As it is when it is over, or a second after it was accepted."""
+    seen: list[Job] = []
+    with anyio.CancelScope() as scope:
+
+        def look(job: Job) -> None:
+            if not seen:
+                scope.deadline = anyio.current_time() + LOOK_S
+            seen.append(job)
+
+        await begin(progress=look, **options)
+    return seen[-1]

@@ -1,0 +1,129 @@
+"""An operation: a function of ``tasks.py``, ``queues.py`` ..., read by its signature.
+
+Names of the path are in the path; of a GET the others are in the query, else in a JSON document. An argument that
+is named ``body`` is the whole document; ``**`` has the kinds of several.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, get_type_hints
+
+import attrs
+
+from tq.auth.permissions import Permission
+from tq.errors import InvalidRequest
+from tq.web.api.schemas import REQUIRED, AsItIs, Group, Kind, check_names, read_all
+
+BODY: Final = "body"
+OPEN: Final = "~"
+"""In the place of a name that stands in the query: proxies decode ``%2F``."""
+
+
+@attrs.frozen
+class Operation:
+    """
+    Attributes:
+        needs: who has one of these permissions may ask it.
+        command: the same on the command line, with the names of arguments in braces.
+        status: of an answer, where that is not 200.
+        statuses: all that it may have.
+    """
+
+    method: str
+    path: str
+    call: Callable[..., Awaitable[Any]]
+    needs: Permission
+    command: str = ""
+    status: Callable[[Any], int] = lambda _answer: 200
+    statuses: Sequence[int] = (200,)
+    kinds: dict[str, Kind] = attrs.field(init=False)
+    required: list[str] = attrs.field(init=False)
+    groups: dict[str, Group] = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        hints = get_type_hints(self.call, include_extras=True)
+        parameters = list(inspect.signature(self.call).parameters.values())[1:]
+        kinds: dict[str, Kind] = {}
+        groups: dict[str, Group] = {}
+        for parameter in parameters:
+            (kind,) = hints[parameter.name].__metadata__
+            if parameter.kind is parameter.VAR_KEYWORD:
+                kinds.update(kind)
+            elif isinstance(kind, Group):
+                groups[parameter.name] = kind
+                kinds.update(kind)
+            else:
+                kinds[parameter.name] = kind
+        required = [p.name for p in parameters if p.default is REQUIRED and p.name in kinds]
+        object.__setattr__(self, "kinds", kinds)
+        object.__setattr__(self, "required", required)
+        object.__setattr__(self, "groups", groups)
+
+    @property
+    def name(self) -> str:
+        return self.call.__name__
+
+    @property
+    def in_path(self) -> list[str]:
+        return re.findall(r"{(\w+)}", self.path)
+
+    @property
+    def raw_body(self) -> str | None:
+        """The argument that is the body as it is. All others are in the address then."""
+        return next((name for name, kind in self.kinds.items() if isinstance(kind, AsItIs)), None)
+
+    @property
+    def has_document(self) -> bool:
+        is_change = self.method in ("POST", "PUT", "PATCH")
+        return is_change and self.raw_body is None and bool(set(self.kinds) - set(self.in_path))
+
+    def in_query(self) -> dict[str, Kind]:
+        elsewhere = [*self.in_path, self.raw_body]
+        return {} if self.has_document else {n: kind for n, kind in self.kinds.items() if n not in elsewhere}
+
+    def in_document(self) -> dict[str, Kind]:
+        return {n: kind for n, kind in self.kinds.items() if n not in self.in_path} if self.has_document else {}
+
+    @property
+    def has_name(self) -> bool:
+        """Its path has a name that may have a slash."""
+        return "{name}" in self.path
+
+    def read(self, path: Mapping[str, str], query: Mapping[str, Sequence[str]], document: Any) -> dict[str, Any]:
+        """The arguments. document: None if there is none. Raises InvalidRequest."""
+        query = dict(query)
+        if path.get("name") == OPEN:
+            check_names({**self.in_query(), "name": self.kinds["name"]}, ["name"], query)
+            path = {**path, "name": query.pop("name")[0]}
+        found = {name: self.kinds[name].parse(name, [text]) for name, text in path.items()}
+        if self.has_document and query:
+            name = next(iter(query))
+            raise InvalidRequest(f"give {name} in the JSON document, not in the address", detail={"field": name})
+        check_names(self.in_query(), [name for name in self.required if name in self.in_query()], query)
+        found |= {name: self.kinds[name].parse(name, texts) for name, texts in query.items()}
+        in_document = self.in_document()
+        if BODY in in_document:
+            found[BODY] = in_document[BODY].read("", document)
+        elif in_document:
+            document = {} if document is None else document
+            if not isinstance(document, dict):
+                raise InvalidRequest.of("body", document, "must be a JSON object")
+            found |= read_all(in_document, [name for name in self.required if name in in_document], document, "")
+        elif document is not None:
+            raise InvalidRequest("this request takes no document")
+        return self.grouped(found)
+
+    def parse(self, given: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+        """The arguments, all of them as texts: of a form. Raises InvalidRequest."""
+        check_names(self.kinds, self.required, given)
+        return self.grouped({name: self.kinds[name].parse(name, texts) for name, texts in given.items()})
+
+    def grouped(self, found: dict[str, Any]) -> dict[str, Any]:
+        for group, kinds in self.groups.items():
+            given = found[group] = {name: found.pop(name) for name in kinds if name in found}
+            if kinds.is_needed and not given:
+                raise InvalidRequest(f"name at least one of {', '.join(kinds)}: without any, everything would be meant")
+        return found

@@ -1,0 +1,385 @@
+"""What an argument of the HTTP interface may be: its JSON Schema and its check are one thing.
+
+A kind reads a value of a JSON document (``read``), or the texts of an address or a form (``parse``), and raises
+InvalidRequest with the name of the field. It is as strict as its schema: programs are made from that.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import inspect
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+import attrs
+
+from tq import limits
+from tq.client.validation import is_unicode
+from tq.errors import InvalidRequest
+from tq.model import task_options as options
+
+Schema = dict[str, Any]
+_NUMBER: Final = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
+_NUMBER_CHARS_MAX: Final = 400  # as long as a float can be
+_WORDS: Final = {"true": True, "false": False}
+
+
+class Kind(Protocol):
+    @property
+    def schema(self) -> Schema: ...
+
+    def read(self, field: str, value: Any) -> Any: ...
+
+    def parse(self, field: str, texts: Sequence[str]) -> Any: ...
+
+
+def one(field: str, texts: Sequence[str]) -> str:
+    if len(texts) != 1:
+        raise InvalidRequest(f"{field} is given {len(texts)} times", detail={"field": field})
+    return texts[0]
+
+
+@attrs.frozen
+class Text:
+    least: int = 1
+    most: int = limits.NAME_CHARS_MAX
+    pattern: str | None = None
+    what: str = ""
+    """The pattern in words."""
+
+    @property
+    def schema(self) -> Schema:
+        found: Schema = {"type": "string", "minLength": self.least, "maxLength": self.most}
+        return found if self.pattern is None else {**found, "pattern": f"^{self.pattern}$"}
+
+    def read(self, field: str, value: Any) -> str:
+        if not isinstance(value, str) or not is_unicode(value):
+            raise InvalidRequest.of(field, value, "must be text")
+        if not self.least <= len(value) <= self.most:
+            raise InvalidRequest.of(field, value, f"must have {self.least} to {self.most:,} characters")
+        if self.pattern is not None and not re.fullmatch(self.pattern, value):
+            raise InvalidRequest.of(field, value, f"must be {self.what}")
+        return value
+
+    def parse(self, field: str, texts: Sequence[str]) -> str:
+        return self.read(field, one(field, texts))
+
+
+@attrs.frozen
+class Number:
+    """is_whole: 5.0 is one, too, as JSON Schema has it."""
+
+    least: float = 0
+    most: float = limits.DURATION_MS_MAX // 1000
+    is_whole: bool = False
+
+    @property
+    def schema(self) -> Schema:
+        return {"type": "integer" if self.is_whole else "number", "minimum": self.least, "maximum": self.most}
+
+    def read(self, field: str, value: Any) -> int | float:
+        kind = "a whole number" if self.is_whole else "a number"
+        if isinstance(value, bool) or not isinstance(value, (int, float)) or not self.least <= value <= self.most:
+            raise InvalidRequest.of(field, value, f"must be {kind}, {self.least:,} to {self.most:,}")
+        if self.is_whole and value != int(value):
+            raise InvalidRequest.of(field, value, f"must be {kind}")
+        return int(value) if self.is_whole else value
+
+    def parse(self, field: str, texts: Sequence[str]) -> int | float:
+        text = one(field, texts)
+        if len(text) > _NUMBER_CHARS_MAX or not _NUMBER.fullmatch(text):
+            raise InvalidRequest.of(field, text, "must be a number")
+        return self.read(field, int(text) if text.removeprefix("-").isdigit() else float(text))
+
+
+def Whole(least: int = 0, most: int = 1 << 53) -> Number:
+    return Number(least, most, is_whole=True)
+
+
+@attrs.frozen
+class Flag:
+    schema: Schema = attrs.field(factory=lambda: {"type": "boolean"}, init=False)
+
+    def read(self, field: str, value: Any) -> bool:
+        if not isinstance(value, bool):
+            raise InvalidRequest.of(field, value, "must be true or false")
+        return value
+
+    def parse(self, field: str, texts: Sequence[str]) -> bool:
+        text = one(field, texts)
+        return self.read(field, _WORDS.get(text, text))
+
+
+class Choice:
+    def __init__(self, *words: str) -> None:
+        self._words = words
+        self.schema: Schema = {"type": "string", "enum": list(words)}
+
+    def read(self, field: str, value: Any) -> str:
+        if value not in self._words:
+            raise InvalidRequest.of(field, value, f"must be {', '.join(self._words)}")
+        return str(value)
+
+    def parse(self, field: str, texts: Sequence[str]) -> str:
+        return self.read(field, one(field, texts))
+
+
+class Anything:
+    """Any JSON value. Of an address: text."""
+
+    schema: Schema = {}  # noqa: RUF012 - nobody changes it
+
+    def read(self, _field: str, value: Any) -> Any:
+        return value
+
+    def parse(self, field: str, texts: Sequence[str]) -> Any:
+        return one(field, texts)
+
+
+class AsItIs(Anything):
+    """The body of the request, whatever it is."""
+
+
+@attrs.frozen
+class Base64:
+    most: int = limits.PAYLOAD_BYTES_MAX
+
+    @property
+    def schema(self) -> Schema:
+        return {"type": "string", "contentEncoding": "base64", "pattern": f"^{_BASE64}$"}
+
+    def read(self, field: str, value: Any) -> bytes:
+        if isinstance(value, bytes):  # gRPC has them as they are
+            return value
+        try:
+            return base64.b64decode(value, validate=True)
+        except (TypeError, ValueError, binascii.Error):
+            raise InvalidRequest.of(field, value, "must be bytes in Base64") from None
+
+    def parse(self, field: str, texts: Sequence[str]) -> bytes:
+        return self.read(field, one(field, texts))
+
+
+_BASE64: Final = "([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
+
+
+@attrs.frozen
+class Many:
+    """A list. Of an address: the name several times."""
+
+    of: Kind
+    least: int = 0
+    most: int = limits.BATCH_TASKS_MAX
+    is_set: bool = False
+
+    @property
+    def schema(self) -> Schema:
+        found = {"type": "array", "items": self.of.schema, "minItems": self.least, "maxItems": self.most}
+        return {**found, "uniqueItems": True} if self.is_set else found
+
+    def read(self, field: str, value: Any) -> list[Any]:
+        if not isinstance(value, list):
+            raise InvalidRequest.of(field, value, "must be a list, also with one item")
+        self._check_count(field, len(value))
+        return self._distinct(field, [self.of.read(f"{field}[{at}]", item) for at, item in enumerate(value)])
+
+    def parse(self, field: str, texts: Sequence[str]) -> list[Any]:
+        self._check_count(field, len(texts))
+        return self._distinct(field, [self.of.parse(field, [text]) for text in texts])
+
+    def _check_count(self, field: str, count: int) -> None:
+        """Call this before reading the items, which would block other requests for as long as the list is."""
+        if not self.least <= count <= self.most:
+            raise InvalidRequest(
+                f"{field} has {count:,} items: {self.least} to {self.most:,} are allowed", detail={"field": field}
+            )
+
+    def _distinct(self, field: str, found: list[Any]) -> list[Any]:
+        if self.is_set and len(set(found)) < len(found):
+            raise InvalidRequest.of(field, found, "each must be there once")
+        return found
+
+
+@attrs.frozen
+class Texts:
+    """Names with texts."""
+
+    most: int
+    schema: Schema = attrs.field(init=False)
+
+    @schema.default
+    def _of_schema(self) -> Schema:
+        names = Name().schema
+        values = {"type": "string"}
+        return {"type": "object", "propertyNames": names, "additionalProperties": values, "maxProperties": self.most}
+
+    def read(self, field: str, value: Any) -> dict[str, str]:
+        if not isinstance(value, dict) or len(value) > self.most:
+            raise InvalidRequest.of(field, value, f"must be an object of up to {self.most} texts")
+        for name, text in value.items():
+            Name().read(field, name)
+            Text(0, limits.HEADERS_BYTES_MAX).read(f"{field}.{name}", text)
+        return value
+
+    def parse(self, field: str, texts: Sequence[str]) -> dict[str, str]:
+        """Each as NAME=VALUE."""
+        pairs = [text.partition("=") for text in texts]
+        if not all(equals for _name, equals, _value in pairs):
+            raise InvalidRequest.of(field, texts[0], "must be NAME=VALUE")
+        return self.read(field, {name: value for name, _equals, value in pairs})
+
+
+@attrs.frozen
+class Maybe:
+    """Or null."""
+
+    of: Kind
+
+    @property
+    def schema(self) -> Schema:
+        return {"anyOf": [self.of.schema, {"type": "null"}]}
+
+    def read(self, field: str, value: Any) -> Any:
+        return None if value is None else self.of.read(field, value)
+
+    def parse(self, field: str, texts: Sequence[str]) -> Any:
+        """An empty text is null: a form has no other."""
+        return None if list(texts) == [""] else self.of.parse(field, texts)
+
+
+_NAMES: Final[dict[type, str]] = {str: "string", dict: "object", list: "array"}
+
+
+class Either:
+    """Kinds that are told apart by what JSON calls them."""
+
+    def __init__(self, **kinds: Kind) -> None:
+        """By ``string``, ``object`` or ``array``; the first is for texts of an address."""
+        self.kinds = kinds
+        self.schema: Schema = {"anyOf": [kind.schema for kind in kinds.values()]}
+
+    def read(self, field: str, value: Any) -> Any:
+        name = next((name for kind, name in _NAMES.items() if isinstance(value, kind)), "")
+        if name not in self.kinds:
+            raise InvalidRequest.of(field, value, f"must be JSON of type {' or '.join(self.kinds)}")
+        return self.kinds[name].read(field, value)
+
+    def parse(self, field: str, texts: Sequence[str]) -> Any:
+        return next(iter(self.kinds.values())).parse(field, texts)
+
+
+_CONTROLS: Final = r"\x00-\x1f\x7f-\x9f\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
+_SPACES: Final = r" \u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
+_EDGE: Final = f"[^{_CONTROLS}{_SPACES}]"
+
+
+def Name(most: int = limits.NAME_CHARS_MAX) -> Text:
+    """Of a queue, a type, a worker, a tag: as ``tq/model/task_spec.py`` has it."""
+    return Text(1, most, f"{_EDGE}([^{_CONTROLS}]*{_EDGE})?", "a name: no control characters, no space at its ends")
+
+
+def Line(most: int = limits.KEY_CHARS_MAX) -> Text:
+    return Text(1, most, f"[^{_CONTROLS}]+", "text without control characters")
+
+
+def _plain(form: options.Form) -> Kind:
+    """Of a field that has the same form at every door."""
+    match form:
+        case options.Text():
+            return Line(form.chars_max)
+        case options.Choice():
+            return Choice(*form.words)
+        case options.Whole(least, most):
+            return Whole(least, most)
+        case options.Flag():
+            return Flag()
+        case options.Moment():
+            return Maybe(Number(0, limits.TIME_MS_MAX // 1000))
+    return Number(form.least_ms / 1000 if form.least_ms else 0, form.most_ms // 1000)
+
+
+def kinds_of(fields: Iterable[options.Field]) -> dict[str, Kind]:
+    """Of the fields that have one form everywhere."""
+    return {field.name: _plain(field.form) for field in fields if field.form is not None}
+
+
+REQUIRED: Final = inspect.Parameter.empty
+
+
+class Record:
+    """An object: ``make`` is called with its fields. Those without a default there
+    must be given; any other name is refused."""
+
+    def __init__(
+        self,
+        make: Callable[..., Any],
+        not_both: Sequence[Sequence[str]] = (),
+        goes_with: Mapping[str, str] = {},
+        **kinds: Kind,
+    ) -> None:
+        """not_both: pairs of fields of which one may be given. goes_with: fields that mean nothing without another."""
+        self.make = make
+        self.not_both = not_both
+        self.goes_with = goes_with
+        self.kinds = kinds
+        signature = inspect.signature(make)
+        self.required = [
+            name for name in kinds if name in signature.parameters and signature.parameters[name].default is REQUIRED
+        ]
+
+    @property
+    def schema(self) -> Schema:
+        found = object_schema(self.kinds, self.required)
+        wrong: list[Schema] = [{"required": list(pair)} for pair in self.not_both]
+        wrong += [{"required": [name], "properties": {other: False}} for name, other in self.goes_with.items()]
+        return {**found, "not": {"anyOf": wrong}} if wrong else found
+
+    def read(self, field: str, value: Any) -> Any:
+        if not isinstance(value, dict):
+            raise InvalidRequest.of(field or "body", value, "must be a JSON object")
+        for pair in self.not_both:
+            if all(name in value for name in pair):
+                raise InvalidRequest(f"give {' or '.join(pair)}, not both", detail={"field": pair[0]})
+        for name, other in self.goes_with.items():
+            if name in value and other not in value:
+                raise InvalidRequest(f"{name} goes with {other}: give both", detail={"field": name})
+        return self.make(**read_all(self.kinds, self.required, value, f"{field}." if field else ""))
+
+    def parse(self, field: str, _texts: Sequence[str]) -> Any:
+        raise InvalidRequest(f"{field} can only be given in JSON", detail={"field": field})
+
+
+class Group(dict[str, Kind]):
+    """Arguments of their own names that come as one. is_needed: at least one of them must be given."""
+
+    def __init__(self, kinds: Mapping[str, Kind], *, is_needed: bool = False) -> None:
+        super().__init__(kinds)
+        self.is_needed = is_needed
+
+
+def object_schema(kinds: Mapping[str, Kind], required: Sequence[str]) -> Schema:
+    found: Schema = {
+        "type": "object",
+        "properties": {name: kind.schema for name, kind in kinds.items()},
+        "additionalProperties": False,
+    }
+    return {**found, "required": list(required)} if required else found
+
+
+def read_all(kinds: Mapping[str, Kind], required: Sequence[str], given: Mapping[str, Any], at: str) -> dict[str, Any]:
+    """Of a JSON object."""
+    check_names(kinds, required, given, at)
+    return {name: kinds[name].read(f"{at}{name}", value) for name, value in given.items()}
+
+
+def check_names(kinds: Mapping[str, Kind], required: Sequence[str], given: Mapping[str, Any], at: str = "") -> None:
+    """A misspelt filter must not mean all tasks. Raises InvalidRequest."""
+    for name in given:
+        if name not in kinds:
+            known = f"known are {', '.join(kinds)}" if kinds else "nothing can be given here"
+            raise InvalidRequest(f"{at}{name} is not known here; {known}", detail={"field": f"{at}{name}"})
+    for name in required:
+        if name not in given:
+            raise InvalidRequest(f"{at}{name} is missing", detail={"field": f"{at}{name}"})

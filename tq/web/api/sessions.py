@@ -1,0 +1,231 @@
+"""What a worker does, for languages without a client: a session, claims, outcomes.
+
+Nothing is kept here, so each request may reach another ``tq web``. A worker sends heartbeats, or claims and outcomes,
+within ``session`` seconds, and numbers its claims: one that is repeated with its ``seq`` has the same grants.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+import anyio
+import attrs
+
+from tq import limits
+from tq.client.models import Beat, Grant
+from tq.client.operations.session import cancelled, completed, failed, released, snoozed
+from tq.client.specs import CONTENT_TYPE_DEFAULT
+from tq.errors import StaleFence, TqError
+from tq.model.task_spec import JSON
+from tq.protocol.outcomes import Item
+from tq.web.api.schemas import Anything, Base64, Choice, Flag, Many, Maybe, Number, Record, Text, Whole
+from tq.web.api.tasks import NAME, UUID, written
+from tq.web.request_context import RequestContext
+
+FENCE: Final = Text(1, 19, "[0-9]+", "the fence of a grant")
+Id = Annotated[str, UUID]
+NOTE: Final = Text(0, limits.PROGRESS_NOTE_CHARS_MAX)
+
+
+@attrs.frozen
+class Session:
+    """lease: seconds after which what it holds is given to others. heartbeat: seconds between signs of life."""
+
+    id: str
+    name: str
+    lease: float
+    heartbeat: float
+
+
+async def open_session(
+    context: RequestContext,
+    types: Annotated[list[str], Many(NAME, 1, limits.SESSION_TYPES_MAX)],
+    queues: Annotated[list[str] | None, Many(NAME, 1, limits.SESSION_QUEUES_MAX)] = None,
+    name: Annotated[str | None, NAME] = None,
+) -> Session:
+    """Open a worker session for the given task types and queues."""
+    found = await context.client.register_worker(types, queues or ("default",), name=name)
+    return Session(found.id, found.name, found.lease, found.heartbeat_every)
+
+
+async def close_session(context: RequestContext, id: Id) -> None:
+    """Close a worker session.
+
+    Its tasks return to their queues immediately, and the attempts are not counted.
+    """
+    await context.client.session(id).close()
+
+
+@attrs.frozen
+class Granted:
+    """A task to run. fence: show it with the outcome. lease: seconds until it must
+    be renewed. deadline: epoch seconds."""
+
+    id: str
+    type: str
+    queue: str
+    priority: int
+    payload: bytes | None
+    content_type: str
+    headers: dict[str, str]
+    tags: tuple[str, ...]
+    attempt: int
+    crashes: int
+    fence: int
+    lease: float
+    timeout: float | None
+    deadline: float | None
+    checkpoint: bytes | None
+
+
+@attrs.frozen
+class Grants:
+    items: list[Granted]
+
+
+async def claim_tasks(
+    context: RequestContext,
+    id: Id,
+    seq: Annotated[int, Whole(1)],
+    max: Annotated[int, Whole(1, limits.CLAIM_TASKS_MAX)] = 1,
+    wait: Annotated[float, Number(0, limits.CLAIM_WAIT_MS_MAX / 1000)] = 0,
+    queues: Annotated[list[str] | None, Many(NAME, 0, limits.SESSION_QUEUES_MAX)] = None,
+) -> Grants:
+    """Claim up to ``max`` tasks, waiting for the first one to become available.
+
+    Set ``seq`` to 1 for the session's first claim, and increment it after each response. If the caller disconnects
+    before the response, any claimed tasks return to their queues.
+    """
+    session = (await context.patient()).session(id)
+    grants: list[Grant] = []
+    refusal: TqError | None = None
+    async with anyio.create_task_group() as tasks:
+
+        async def leave() -> None:
+            await context.left()
+            tasks.cancel_scope.cancel()  # the claim is given up: the broker takes back what it has granted
+
+        tasks.start_soon(leave)
+        try:
+            grants = await session.claim(max, wait, queues=queues or (), seq=seq)
+        except TqError as error:
+            refusal = error  # not through the group, which would wrap it
+        tasks.cancel_scope.cancel()
+    if refusal is not None:
+        raise refusal
+    return Grants([_granted(grant) for grant in grants])
+
+
+def _granted(grant: Grant) -> Granted:
+    return Granted(
+        grant.id, grant.type, grant.queue, grant.priority, grant.payload, grant.content_type, grant.headers, grant.tags, grant.attempt,
+        grant.crashes, grant.fence, grant.lease, grant.timeout, grant.deadline, grant.checkpoint,
+    )  # fmt: skip
+
+
+# ---- outcomes ----------------------------------------------------------------------------------------
+
+
+def _outcome(
+    id: str,
+    fence: str,
+    outcome: str,
+    result: Any = None,
+    result_base64: bytes | None = None,
+    content_type: str | None = None,
+    error: str = "",
+    permanent: bool = False,
+    retry_after: float | None = None,
+    delay: float = 0,
+) -> Item:
+    held = (id, int(fence))
+    match outcome:
+        case "completed":
+            if result_base64 is not None:
+                return completed(held, result_base64, content_type or CONTENT_TYPE_DEFAULT)
+            return completed(held, written(result), content_type or JSON)
+        case "failed":
+            return failed(held, error, permanent, retry_after)
+        case "released":
+            return released(held)
+        case "snoozed":
+            return snoozed(held, delay)
+    return cancelled(held)
+
+
+OUTCOME: Final = Record(
+    _outcome,
+    (("result", "result_base64"),),
+    id=UUID,
+    fence=FENCE,
+    outcome=Choice("completed", "failed", "released", "snoozed", "cancelled"),
+    result=Anything(),
+    result_base64=Base64(limits.RESULT_BYTES_MAX),
+    content_type=Text(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
+    error=Text(0, limits.ERROR_TEXT_BYTES_MAX),
+    permanent=Flag(),
+    retry_after=Maybe(Number()),
+    delay=Number(),
+)
+
+
+@attrs.frozen
+class Reported:
+    """Of each outcome, in order. already: the same was reported before. stale: the task was
+    given to another; the outcome was dropped."""
+
+    items: list[Literal["applied", "already", "stale"]]
+
+
+async def report_results(
+    context: RequestContext, id: Id, results: Annotated[list[Item], Many(OUTCOME, 1, limits.BATCH_TASKS_MAX)]
+) -> Reported:
+    """Report the outcomes of tasks."""
+    said = await context.client.session(id).report_many(results)
+    return Reported(["stale" if isinstance(one, StaleFence) else one for one in said])
+
+
+# ---- while it runs -----------------------------------------------------------------------------------
+
+
+def _held(id: str, fence: str) -> tuple[str, int]:
+    return id, int(fence)
+
+
+HELD: Final = Record(_held, id=UUID, fence=FENCE)
+
+
+async def send_heartbeat(
+    context: RequestContext,
+    id: Id,
+    tasks: Annotated[list[tuple[str, int]] | None, Many(HELD, 0, limits.SESSION_TASKS_MAX)] = None,
+) -> Beat:
+    """Renew the leases of ``tasks``.
+
+    The response lists the tasks to cancel and the tasks whose leases were lost.
+    """
+    return await context.client.session(id).heartbeat(tasks or [])
+
+
+async def report_progress(
+    context: RequestContext,
+    id: Id,
+    task: Id,
+    fence: Annotated[str, FENCE],
+    done: Annotated[float, Number(0, limits.PROGRESS_NUMBER_MAX)],
+    total: Annotated[float | None, Maybe(Number(0, limits.PROGRESS_NUMBER_MAX))] = None,
+    note: Annotated[str | None, Maybe(NOTE)] = None,
+) -> None:
+    """Report a running task's progress."""
+    await context.client.session(id).progress((task, int(fence)), done, total, note)
+
+
+async def keep_checkpoint(
+    context: RequestContext,
+    id: Id,
+    task: Id,
+    fence: Annotated[str, FENCE],
+    data_base64: Annotated[bytes | None, Maybe(Base64(limits.CHECKPOINT_BYTES_MAX))],
+) -> None:
+    """Save a checkpoint for the task's next attempt. Null deletes the checkpoint."""
+    await context.client.session(id).checkpoint((task, int(fence)), data_base64)

@@ -1,0 +1,442 @@
+"""What HTTP can do with tasks. Each function is an operation: its annotations are
+what may be given, and what comes back."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any, Final
+
+import attrs
+
+from tq import limits
+from tq.client.filters import EventFilters, Filters
+from tq.client.models import Explanation, Submitted, TaskInfo
+from tq.client.specs import CONTENT_TYPE_DEFAULT, After, Debounce, Retry, TaskSpec, Unique
+from tq.errors import (
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    TaskCancelled,
+    TaskExpired,
+    TaskFailed,
+    TaskSkipped,
+    TqError,
+    WaitTimeout,
+)
+from tq.model.enums import EVENT_KINDS, GROUPS, STATE_NAMES
+from tq.model.task_options import FIELDS
+from tq.model.task_spec import JSON
+from tq.web.api.schemas import (
+    Anything,
+    Base64,
+    Choice,
+    Either,
+    Flag,
+    Group,
+    Kind,
+    Line,
+    Many,
+    Name,
+    Number,
+    Record,
+    Text,
+    Texts,
+    Whole,
+    kinds_of,
+)
+from tq.web.request_context import RequestContext
+
+UUID: Final = Text(
+    32, 36, "[0-9a-fA-F]{8}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{12}", "a UUID, as of a task"
+)
+NAME: Final = Name()
+
+
+def is_id(text: str) -> bool:
+    return re.fullmatch(UUID.pattern or "", text) is not None
+
+
+MOMENT: Final = Number(0, limits.TIME_MS_MAX // 1000)
+Id = Annotated[str, UUID]
+Seconds = Annotated[float, Number()]
+Wait = Annotated[float, Number(0, limits.WAIT_MS_MAX / 1000)]
+LOOK_S: Final = 1.0
+"""So long a list looks for tasks."""
+HEADERS_MAX: Final = 64
+
+# ---- submit ------------------------------------------------------------------------------------------
+
+
+def _spec(
+    type: str,
+    payload: Any = None,
+    payload_base64: bytes | None = None,
+    content_type: str | None = None,
+    debounce: Debounce | None = None,
+    **fields: Any,
+) -> TaskSpec:
+    if payload is not None:
+        body, own_type = written(payload), JSON
+    else:
+        body, own_type = payload_base64 or b"", CONTENT_TYPE_DEFAULT
+    if debounce is not None:
+        fields["unique"] = debounce
+    return TaskSpec(type, body, content_type=content_type or own_type, **fields)
+
+
+def written(value: Any) -> bytes:
+    """Raises InvalidRequest: a number that JSON cannot have."""
+    try:
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+    except UnicodeEncodeError:  # half a surrogate pair, which only an escape can write
+        return json.dumps(value, separators=(",", ":")).encode()
+    except (ValueError, RecursionError):
+        raise InvalidRequest.of("payload", "a value", "its numbers must fit into 64-bit floats") from None
+
+
+RATE: Final = Text(
+    3, 40, "[1-9][0-9]{0,5}/([1-9][0-9]{0,2})?(s|min|m|h|d)( burst [1-9][0-9]{0,5})?", "a rate, as 100/s or 1/10s"
+)
+RETRY: Final = Record(
+    Retry,
+    max_attempts=Whole(1, limits.ATTEMPTS_MAX),
+    backoff_base=Number(),
+    factor=Number(1, limits.BACKOFF_FACTOR_MILLI_MAX // 1000),
+    cap=Number(),
+    jitter=Number(0, 1),
+)
+_DEPENDS_ON: Final = Either(string=UUID, object=Record(After, task=UUID, on=Choice("success", "failure", "done")))
+_KINDS: Final[dict[str, Kind]] = {
+    "type": NAME,
+    "payload": Anything(),
+    "payload_base64": Base64(),
+    "content_type": Text(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
+    "queue": NAME,
+    "priority": Whole(limits.PRIORITY_MIN, limits.PRIORITY_MAX),
+    "not_before": MOMENT,
+    "retry": RETRY,
+    "unique": Either(
+        string=Line(),
+        object=Record(
+            Unique,
+            key=Line(),
+            during=Choice("running", "pending"),
+            seconds=Number(0.001, limits.UNIQUE_MS_MAX // 1000),
+        ),
+    ),
+    "debounce": Record(Debounce, key=Line(), seconds=Number(0.001), at_most=Number(0.001)),
+    "idempotency_key": Line(),
+    "tags": Many(Name(limits.TAG_CHARS_MAX), 0, limits.TAGS_MAX, is_set=True),
+    "headers": Texts(HEADERS_MAX),
+    "id": UUID,
+    "kept_for": UUID,
+    "depends_on": Many(_DEPENDS_ON, 0, limits.DEPENDS_ON_MAX),
+    "concurrency_key": Line(),
+    "concurrency": Whole(1, limits.CONCURRENCY_MAX),
+    "rate_key": Line(),
+    "rate": RATE,
+    **kinds_of(FIELDS),
+}
+_BESIDE: Final = {"payload": ("payload_base64", "content_type"), "unique": ("debounce",)}
+"""Where a field of ``TaskSpec`` has several forms here."""
+_NAMES: Final = dict.fromkeys(
+    name for field in attrs.fields(TaskSpec) for name in (field.name, *_BESIDE.get(field.name, ()))
+)
+OF_RUNS: Final = (
+    "delay",
+    "not_before",
+    "depends_on",
+    "debounce",
+    "order_key",
+    "concurrency_key",
+    "rate_key",
+    "fair_key",
+)
+"""What makes no sense of a task that no worker runs."""
+TASK: Final = Record(
+    _spec,
+    (
+        ("payload", "payload_base64"),
+        ("delay", "not_before"),
+        *((name, "debounce") for name in ("unique", "delay", "not_before", "depends_on")),
+        *((name, "promise") for name in OF_RUNS),
+    ),
+    {"concurrency": "concurrency_key", "rate": "rate_key"},
+    **{name: _KINDS[name] for name in _NAMES if name in _KINDS},
+)
+"""As ``TaskSpec``; a payload is any JSON value, or bytes."""
+TASKS: Final = Either(object=TASK, array=Many(TASK, 1, limits.BATCH_TASKS_MAX))
+
+
+async def submit_tasks(
+    context: RequestContext, body: Annotated[TaskSpec | list[TaskSpec], TASKS]
+) -> Submitted | list[Submitted]:
+    """Submit one task, or a batch of up to 1,000 tasks.
+
+    If the query has ``type``, the body is the raw payload and the query holds the other fields. The response to a batch
+    has one item per task, in order. If a task is rejected, its item contains the error. The ``Idempotency-Key`` header
+    sets the task's idempotency key. In a batch, item n gets the key ``key#n``.
+    """
+    key = context.idempotency_key
+    if isinstance(body, list):
+        specs = [_keyed(spec, None if key is None else f"{key}#{at}") for at, spec in enumerate(body)]
+        return await context.client.submit_many(specs)
+    try:
+        return await context.client.submit_spec(_keyed(body, key))
+    except Conflict as error:
+        if key is not None:
+            raise OtherContent(error.message, detail=error.detail) from error
+        raise
+
+
+class OtherContent(Conflict):
+    """The same ``Idempotency-Key`` with another request."""
+
+    status = 422
+
+
+def _keyed(spec: TaskSpec, key: str | None) -> TaskSpec:
+    return spec if key is None or spec.idempotency_key is not None else attrs.evolve(spec, idempotency_key=key)
+
+
+def was_created(answer: Submitted | list[Submitted]) -> bool:
+    items = answer if isinstance(answer, list) else [answer]
+    return all(item.outcome == "created" for item in items)
+
+
+# ---- look --------------------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class Tasks:
+    """A page of a list. next: give it as ``cursor`` for the next page, also behind
+    a short or empty one; null: that was all.
+
+    looked_until: of a page that is short because the time was over: up to which time of
+    submission, or of the end, it has looked.
+    """
+
+    items: list[TaskInfo]
+    next: str | None
+    index: int
+    looked_until: float | None = None
+
+
+FILTER: Final[dict[str, Kind]] = {
+    "state": Many(Choice(*STATE_NAMES, *GROUPS), 1, len(STATE_NAMES) + len(GROUPS)),
+    "type": NAME,
+    "queue": NAME,
+    "tag": Name(limits.TAG_CHARS_MAX),
+    "id_prefix": Text(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the first digits of an id"),
+    "worker": NAME,
+    "error": Line(),
+    "place": Line(),
+    "payload": Line(),
+    "created_since": MOMENT,
+    "created_until": MOMENT,
+    "ended_since": MOMENT,
+    "ended_until": MOMENT,
+    "older_than": Number(),
+}
+Filter = Annotated[Filters, Group(FILTER)]
+SomeFilter = Annotated[Filters, Group(FILTER, is_needed=True)]
+"""For what changes tasks: a filter that is empty, as by a variable that is not set, must not mean all of them."""
+
+
+Cursor = Annotated[str | None, Text(1, 1_000, "[A-Za-z0-9_-]+", "what a list has answered")]
+
+
+async def list_tasks(
+    context: RequestContext,
+    filter: Filter,
+    limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100,
+    cursor: Cursor = None,
+    oldest_first: Annotated[bool, Flag()] = False,
+) -> Tasks:
+    """List the tasks that match all the given filters, newest first.
+
+    You can repeat ``state``.
+    """
+    timeout = LOOK_S + LIST_SPARE_S
+    with known_cursor(cursor):
+        page = await context.client.list(
+            limit=limit, cursor=place(cursor), oldest_first=oldest_first, arguments=True, timeout=timeout, **filter
+        )
+    looked_until = page.looked_until if len(page.tasks) < limit else None
+    return Tasks(page.tasks, cursor_text(page.cursor), page.index, looked_until)
+
+
+LIST_SPARE_S: Final = 5.0
+"""Of its time-out, a page takes all but so much."""
+
+
+def cursor_text(cursor: bytes | None) -> str | None:
+    return None if cursor is None else base64.urlsafe_b64encode(cursor).decode().rstrip("=")
+
+
+@contextmanager
+def known_cursor(text: str | None) -> Iterator[None]:
+    """Raises NotFound where the broker does not know it."""
+    try:
+        yield
+    except InvalidRequest as error:
+        if text is None or error.detail.get("field") != "cursor":
+            raise
+        raise NotFound("there is no page behind this cursor: begin without one") from error
+
+
+def place(text: str | None) -> bytes | None:
+    if text is None:
+        return None
+    try:
+        return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+    except (ValueError, binascii.Error):
+        raise InvalidRequest.of("cursor", text, "must be what a list has answered as next") from None
+
+
+async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
+    """Return a task with its payload, result and attempts.
+
+    ``wait`` is the maximum number of seconds to wait for the task to finish.
+    """
+    if wait:
+        try:
+            await (await context.patient()).wait(id, wait)
+        except WaitTimeout:
+            pass  # it is shown as it is
+    info = await context.client.get(id)
+    if info.state == "running" and not info.progress_known:
+        try:
+            return await context.client.get(id, linearizable=True, timeout=LOOK_S)
+        except TqError:  # only the leader knows the progress, and there may be none now
+            return info
+    return info
+
+
+@attrs.frozen
+class Bytes:
+    """The answer is these bytes themselves, as who made them has called them."""
+
+    data: bytes
+    content_type: str
+
+
+ENDS: Final[dict[str, type[TqError]]] = {
+    "dead": TaskFailed, "cancelled": TaskCancelled, "expired": TaskExpired, "skipped": TaskSkipped,
+}  # fmt: skip
+
+
+async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> Bytes:
+    """Return only the task's result, as the handler returned it.
+
+    The status is 409 if there is no result yet. ``wait`` is the maximum number of seconds to wait for the result.
+    """
+    client = await context.patient() if wait else context.client
+    info = await client.wait(id, wait)
+    if info.state == "completed" and not info.result:  # Celery has its results elsewhere
+        info = await client.get(id)
+    if info.state in ENDS:
+        said = ": ".join(info.error[:2]) if info.error else info.reason or ""
+        raise ENDS[info.state](f"task {id} is {info.state}{f': {said}' if said else ''}")
+    if info.result is None:
+        raise NotFound(f"the result of task {id} is not kept any more")
+    return Bytes(info.result, info.result_content_type or CONTENT_TYPE_DEFAULT)
+
+
+async def explain_task(context: RequestContext, id: Id) -> Explanation:
+    """Explain the task's current state in one sentence, with supporting details."""
+    return await context.client.explain(id)
+
+
+Grace = Annotated[float, Number(0, limits.DAY_MS // 1000)]
+
+# ---- change ------------------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class State:
+    """Of a task, after what was done to it."""
+
+    id: str
+    state: str
+
+
+async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000) -> State:
+    """Cancel a task.
+
+    If the task is running, its handler is asked to stop and has ``grace`` seconds to do so.
+    """
+    return State(id, await context.client.cancel(id, grace=grace))
+
+
+async def retry_task(
+    context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Flag()] = False
+) -> State:
+    """Retry a dead, cancelled, expired or skipped task.
+
+    Tasks that were skipped because of this task are restored too, unless ``alone`` is set.
+    """
+    return State(id, await context.client.retry(id, delay=delay, alone=alone))
+
+
+async def purge_task(context: RequestContext, id: Id) -> State:
+    """Delete a finished task.
+
+    Its ID is kept for the deduplication window.
+    """
+    return State(id, await context.client.purge(id))
+
+
+# ---- events ------------------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class Events:
+    """The answer is a stream of them. after: the last one that the caller has seen."""
+
+    id: str | None
+    after: tuple[int, int] | None
+    queue: str | None = None
+    type: str | None = None
+    kinds: tuple[str, ...] = ()
+
+    @property
+    def only(self) -> EventFilters:
+        return {"queue": self.queue, "type": self.type, "kind": self.kinds or None}
+
+
+EVENT: Final = Text(3, 40, r"[0-9]{1,18}\.[0-9]{1,18}", "the id of an event")
+After_ = Annotated[str | None, EVENT]
+
+
+async def follow_events(
+    context: RequestContext,
+    task: Annotated[str | None, UUID] = None,
+    queue: Annotated[str | None, NAME] = None,
+    type: Annotated[str | None, NAME] = None,
+    kind: Annotated[list[str] | None, Many(Choice(*EVENT_KINDS), 0, len(EVENT_KINDS))] = None,
+    after: After_ = None,
+) -> Events:
+    """Stream future events as server-sent events.
+
+    You can filter by task, queue, type or event kind, and you can repeat ``kind``.
+    """
+    return Events(task, position(after), queue, type, tuple(sorted(kind or ())))
+
+
+async def follow_task(context: RequestContext, id: Id, after: After_ = None) -> Events:
+    """Stream a task's future events as server-sent events."""
+    return Events(id, position(after))
+
+
+def position(text: str | None) -> tuple[int, int] | None:
+    """Of ``index.ordinal``."""
+    if text is None:
+        return None
+    index, _, ordinal = text.partition(".")
+    return int(index), int(ordinal)

@@ -1,0 +1,1 @@
+"""Charts, graphs and timelines, rendered as SVG on the server."""

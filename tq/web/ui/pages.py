@@ -1,0 +1,707 @@
+"""The page: one function for each screen, and one for all buttons.
+
+A screen asks the brokers with the visitor's key and is rendered here; its script asks for it again. A button is a form
+that names an operation of the table, so it works without any script, and may do what the key may.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, unquote, urlencode, urlsplit
+
+import attrs
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from tq.auth import api_keys
+from tq.auth.permissions import ALL, ROLES, named, names_of
+from tq.client import celery_tasks
+from tq.client.filters import Filters
+from tq.client.models import History, Job, QueueInfo, TaskInfo
+from tq.client.operations.api_keys import Change, Visitor
+from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
+from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsupported, WrongHost, check_leak
+from tq.model.enums import AGAIN_HEADER
+from tq.model.task_spec import JSON
+from tq.observability.diagnostics import filter_of_group, problems_of
+from tq.observability.node_diagnostics import may_lose, newcomers
+from tq.system import RealRandom
+from tq.util.redact import masked
+from tq.web.api import crons, jobs, queues, steps, tasks
+from tq.web.api.http import Api, read_form
+from tq.web.api.idempotency import of_form
+from tq.web.api.routes import BY_NAME, PREFIX
+from tq.web.overview import LEADER_S, look, together, unless
+from tq.web.request_context import RequestContext
+from tq.web.svg import charts
+from tq.web.ui import group_page, promise_form
+from tq.web.ui.health_summary import capitalized, foremost, numbers, verdict
+from tq.web.ui.render import Renderer, command
+from tq.web.ui.suggestions import advice, first_submit
+from tq.web.ui.truncate import LINE_END, editable
+
+HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": (
+        "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
+        "frame-ancestors 'none'; base-uri 'none'"
+    ),
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+NAV: Final = (
+    ("/", "Overview"), ("/queues", "Queues"), ("/tasks", "Tasks"), ("/failures", "Failures"), ("/crons", "Schedules"), ("/workers", "Workers"), ("/cluster", "Cluster"), ("/keys", "Keys"),
+    ("/audit", "Audit"),
+)  # fmt: skip
+ADMINS: Final = ("/keys", "/audit")
+TASKS_SHOWN: Final = 50
+PATIENCE_S: Final = 5
+"""For what the leader alone can answer, where nothing can be shown without it."""
+QUEUES_SHOWN: Final = 100
+ROWS_SHOWN: Final = 100
+RUNNING_SHOWN: Final = 500
+"""Among these the one is sought that a worker runs longest."""
+CHANGES_SHOWN: Final = 5
+PROBLEMS_SHOWN: Final = 5
+ONCE: Final = "once"
+"""Field of a form, and what stands for it in the templates: another one each time the page is shown."""
+SAID: Final = "tq_said"
+"""Cookie with what became of a button, for the next page."""
+SAID_BYTES_MAX: Final = 600
+"""nginx takes 4 KiB of headers, and an escaped byte has three."""
+SEE_OTHER: Final = 303
+FOREVER: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
+WORDS: Final = {
+    "retry_tasks": ("Retry", "They run again, attempts from 0."),
+    "cancel_tasks": ("Cancel", "Waiting ones end at once; handlers of running ones are asked to stop."),
+    "purge_tasks": ("Delete", "Payloads, results and attempts are deleted. This cannot be undone."),
+}
+TITLES: Final = {
+    "UNAVAILABLE": "No broker can answer this now.",
+    "NOT_FOUND": "It is not here.",
+    "PERMISSION_DENIED": "Your key may not do this.",
+}
+
+
+@attrs.frozen
+class Screen:
+    """What a function of a screen gets."""
+
+    request: Request
+    context: RequestContext
+    visitor: Visitor
+    key: str | None
+
+
+T = TypeVar("T")
+Show = Callable[[Screen], Awaitable[Response]]
+
+
+class Pages:
+    def __init__(self, api: Api, renderer: Renderer) -> None:
+        self._api = api
+        self._renderer = renderer
+        self._home = f"{renderer.root}/"
+        self._name = ""  # of the cluster, as soon as somebody has said it
+
+    def routes(self) -> list[Route]:
+        found = [Route("/static/{name}", self._static)]
+        screens: dict[str, Show] = {
+            "/": self._overview, "/queues": self._queues, "/queues/{name}": self._queue, "/tasks": self._tasks, "/tasks/{id}": self._task, "/groups/{id}": self._group, "/jobs": self._jobs, "/jobs/{id}": self._job,
+            "/bulk/{operation}": self._bulk, "/failures": self._failures, "/crons": self._crons, "/workers": self._workers, "/cluster": self._cluster, "/keys": self._keys,
+            "/audit": self._audit, "/search": self._search,
+        }  # fmt: skip
+        changes: dict[str, Show] = {
+            "/do/{operation}": self._do,
+            "/again/{id}": self._again,
+            "/answer/{id}": self._answer,
+            "/keys": self._make_key,
+        }
+        for method, shows in (("GET", screens), ("POST", changes)):
+            found += [Route(path, self._screen(show), methods=[method]) for path, show in shows.items()]
+        found.append(Route("/login", self._login, methods=["GET", "POST"]))
+        found.append(Route("/logout", self._logout, methods=["POST"]))
+        return found
+
+    # ---- what all have in common ---------------------------------------------------------------------
+
+    def _screen(self, show: Show) -> Callable[[Request], Awaitable[Response]]:
+        async def endpoint(request: Request) -> Response:
+            try:
+                self._api.check(request)
+                check_leak(unquote(_raw_address(request)))
+                key = self._api.key_of(request)
+                async with AsyncExitStack() as stack:
+                    context = await self._api.context(stack, key, request)
+                    return await show(Screen(request, context, await _visitor(context), key))
+            except Unauthenticated:
+                return self._moved(f"/login?{urlencode({'next': self._screen_of(request)})}")
+            except TqError as error:
+                return self.trouble(request, error)
+
+        return endpoint
+
+    def _screen_of(self, request: Request) -> str:
+        """Where somebody is: of a button, the screen that it stands on."""
+        if request.method == "GET":
+            return _address(request)
+        before = urlsplit(request.headers.get("referer", ""))
+        return _own(before.path.removeprefix(self._renderer.root) + (f"?{before.query}" if before.query else ""))
+
+    def missing(self, request: Request) -> Response:
+        """Of an address that nothing is at."""
+        path = request.url.path
+        if path.endswith("/"):
+            return self._moved(_own(path.rstrip("/") or "/"))
+        return self.trouble(request, NotFound("there is no such page"))
+
+    def trouble(self, request: Request, error: TqError, look_for: str = "") -> Response:
+        """look_for: what may stand in the arguments of tasks."""
+        title = TITLES.get(error.code, "This did not work.")
+        values = {"title": title, "error": error, "advice": "", "look_for": look_for}
+        if error.code == "UNAVAILABLE":
+            values["advice"] = "This page goes on asking. What was accepted stays on the disks of the brokers."
+        return self._rendered(request, None, "trouble.html", error.status, **values)
+
+    def _rendered(
+        self, request: Request, screen: Screen | None, template: str, status: int = 200, **values: Any
+    ) -> Response:
+        permissions = ALL if screen is None else named(screen.visitor.permissions)
+
+        def may(operation: str) -> bool:
+            return bool(BY_NAME[operation].needs & permissions)
+
+        said = unquote(request.cookies.get(SAID, ""))
+        is_refresh = "x-refresh" in request.headers
+        text = self._renderer.page(
+            template,
+            **{
+                "here": _chapter(request.url.path), "address": _address(request), "may": may, "is_in": template != "login.html",
+                "nav": [entry for entry in NAV if entry[0] not in ADMINS or may("list_keys")],
+                "has_login": screen is not None and screen.key is not None and screen.key == self._api.logins.of(request.cookies), "seen": {"name": self._name, "by": ""} if screen is not None or self._name else None,
+                "once": "" if screen is None else screen.context.client.new_ids(1)[0], "said": "" if is_refresh else said.removeprefix("!"), "said_bad": said.startswith("!"), "mood": None, **values,
+            },
+        )  # fmt: skip
+        response = Response(text, status, HEADERS, "text/html; charset=utf-8")
+        if said and not is_refresh:
+            response.delete_cookie(SAID, self._home)
+        return response
+
+    def _moved(self, address: str) -> Response:
+        """address: of ours, as a request has it."""
+        return RedirectResponse(self._renderer.root + address, SEE_OTHER)
+
+    def _told(self, address: str, said: str) -> Response:
+        response = self._moved(address)
+        short = said.encode()[:SAID_BYTES_MAX].decode(errors="ignore")
+        response.set_cookie(SAID, quote(short), path=self._home, httponly=True, samesite="lax", max_age=60)
+        return response
+
+    async def _static(self, request: Request) -> Response:
+        found = self._renderer.files.get(request.path_params["name"])
+        if found is None:
+            return Response(status_code=404)
+        return Response(found[1], headers=FOREVER, media_type=found[0])
+
+    def _seen(self, status: Mapping[str, Any]) -> dict[str, Any]:
+        self._name = str(status["cluster"]["name"])
+        return {"name": self._name, "by": status["cluster"]["answered_by"]}
+
+    # ---- screens -------------------------------------------------------------------------------------
+
+    async def _overview(self, screen: Screen) -> Response:
+        found = await look(screen.context)
+        now = numbers(found)
+        said = verdict(found, now)
+        changes = await self._changes(screen)
+        first = foremost(found.problems, PROBLEMS_SHOWN)
+        return self._rendered(
+            screen.request, screen, "overview.html", verdict=said, first=first, others=[one for one in found.problems if one not in first], numbers=now,
+            chart=None if found.history is None else charts.of_history(found.history), queues=_by_wait(found.queues),
+            workers=found.workers, cluster=found.status, lose=may_lose(found.status["may_lose"]), seen=self._seen(found.status),
+            lately=_lately(found.history), mood=said.mood, changes=changes, first_submit=first_submit(found.workers),
+        )  # fmt: skip
+
+    async def _changes(self, screen: Screen) -> Sequence[Change]:
+        """The last ones, for who may see them."""
+        if not BY_NAME["list_audit"].needs & named(screen.visitor.permissions):
+            return ()
+        client = screen.context.client
+        found = await screen.context.recent.ask(
+            "changes", lambda: unless(client.audit(limit=CHANGES_SHOWN, timeout=LEADER_S))
+        )
+        return found or ()
+
+    async def _queues(self, screen: Screen) -> Response:
+        client = screen.context.client
+        found, workers, history = await together(
+            client.queues,
+            lambda: unless(client.workers(timeout=LEADER_S)),
+            lambda: unless(client.history(timeout=LEADER_S)),
+        )
+        name = screen.request.query_params.get("name", "").strip()
+        named_so = [queue for queue in _by_wait(found) if name.casefold() in queue.name.casefold()]
+        skip = _number(screen.request, "skip")
+        return self._rendered(
+            screen.request, screen, "queues.html", queues=named_so[skip : skip + QUEUES_SHOWN], skip=skip, many=len(named_so), name=name, has_any=bool(found),
+            workers=workers, lately=_lately(history),
+        )  # fmt: skip
+
+    async def _queue(self, screen: Screen) -> Response:
+        request, client = screen.request, screen.context.client
+        name = request.path_params["name"]
+        if name == "~":
+            name = request.query_params.get("name", "")
+        found, workers, history = await together(
+            lambda: queues.find(screen.context, name),
+            lambda: unless(client.workers(timeout=LEADER_S)),
+            lambda: unless(client.history(queue=name, timeout=LEADER_S)),
+        )
+        queue = found or QueueInfo(name)
+        return self._rendered(
+            request, screen, "queue.html", queue=queue, workers=workers, chart=None if history is None else charts.of_history(_about(history, name)),
+            problems=[problem for problem in problems_of(ALL_WELL, [queue], workers) if problem.code != "dead"],
+            run_times=() if history is None else history.run_times,
+        )  # fmt: skip
+
+    async def _tasks(self, screen: Screen) -> Response:
+        request = screen.request
+        given = {name: value for name, value in request.query_params.multi_items() if value}
+        within = given.pop("within", "")
+        if within:
+            seconds = tasks.FILTER["older_than"].parse("within", [within])
+            given["created_since"] = str(self._api.now() - seconds)
+        arguments = BY_NAME["list_tasks"].parse({"limit": [str(TASKS_SHOWN)], **_multi(request, given)})
+        found = await tasks.list_tasks(screen.context, **arguments)
+        items = await _with_errors(screen.context, found.items)
+        bare = {name: value for name, value in given.items() if name not in ("cursor", "limit", "created_since")}
+        if within:
+            bare["within"] = within
+        filters = {name: text for name, text in bare.items() if name not in ("oldest_first", "within")}
+        states = request.query_params.getlist("state")
+        return self._rendered(
+            request, screen, "tasks.html", tasks=items, next=found.next, looked_until=found.looked_until, within=within, oldest_first="oldest_first" in given,
+            filters={**dict.fromkeys(tasks.FILTER), **filters}, has_filter=bool(bare), states=_states(bare, states), query=urlencode(bare),
+            query_next=urlencode({**bare, "cursor": found.next or ""}),
+        )  # fmt: skip
+
+    async def _task(self, screen: Screen) -> Response:
+        id = tasks.UUID.read("id", screen.request.path_params["id"])
+        client = screen.context.client
+        task, explained, remembered = await together(
+            lambda: tasks.get_task(screen.context, id),
+            lambda: client.explain(id),
+            lambda: steps.look(screen.context, id, self._api.now()),
+        )
+        if task.members is not None:
+            return self._moved(f"/groups/{id}")
+        has_worker = explained.facts.get("has_worker")
+        workers = await unless(client.workers(timeout=LEADER_S)) if has_worker is False else None
+        return self._rendered(
+            screen.request, screen, "task.html", task=task, why=_why(task, explained.why), payload_text=_form_text(task),
+            advice=advice(explained.facts, workers), steps=remembered, asked=promise_form.asked(task),
+            is_undone=explained.facts.get("is_undone", False),
+            refused_undos={id: why for id, _type, why in explained.facts.get("refused_undos", ())},
+        )  # fmt: skip
+
+    async def _group(self, screen: Screen) -> Response:
+        request = screen.request
+        id = tasks.UUID.read("id", request.path_params["id"])
+        found = await group_page.look(
+            screen.context,
+            id,
+            request.query_params.get("cursor"),
+            self._api.now(),
+            is_refresh="x-refresh" in request.headers,
+        )
+        return self._rendered(request, screen, "group.html", **found)
+
+    async def _jobs(self, screen: Screen) -> Response:
+        found = await screen.context.client.jobs(limit=JOBS_SHOWN)
+        return self._rendered(screen.request, screen, "jobs.html", jobs=found)
+
+    async def _job(self, screen: Screen) -> Response:
+        """of: how many tasks the dry run has counted."""
+        request = screen.request
+        job = await jobs.get_job(screen.context, tasks.UUID.read("id", request.path_params["id"]))
+        most = _number(request, "of")
+        return self._rendered(
+            request, screen, "job.html", job=job, most=most and max(most, job.done), word=PAST[job.verb]
+        )
+
+    async def _failures(self, screen: Screen) -> Response:
+        groups = await screen.context.client.failures()
+        shown, part = _part(screen.request, groups)
+        filters = [urlencode(filter_of_group(group)) for group in shown]
+        return self._rendered(
+            screen.request, screen, "failures.html", groups=list(zip(shown, filters, strict=True)), part=part
+        )
+
+    async def _crons(self, screen: Screen) -> Response:
+        asked = screen.request.query_params
+        return self._rendered(
+            screen.request,
+            screen,
+            "crons.html",
+            **await crons.screen(screen.context, asked.get("name", "").strip(), asked.get("after", "")),
+        )
+
+    async def _workers(self, screen: Screen) -> Response:
+        found = await unless(screen.context.client.workers(timeout=LEADER_S))
+        workers, part = _part(screen.request, sorted(found or (), key=lambda worker: worker.name))
+        running = await screen.context.client.list(state="running", oldest_first=True, limit=RUNNING_SHOWN)
+        longest: dict[str, TaskInfo] = {}
+        for task in sorted(running.tasks, key=lambda task: task.started_at or 0.0):
+            longest.setdefault(task.worker or "", task)
+        return self._rendered(
+            screen.request,
+            screen,
+            "workers.html",
+            workers=None if found is None else workers,
+            longest=longest,
+            part=part,
+        )
+
+    async def _cluster(self, screen: Screen) -> Response:
+        status = await screen.context.client.cluster_status()
+        return self._rendered(
+            screen.request, screen, "cluster.html", cluster=status, problems=problems_of(status, (), ()),
+            newcomers=newcomers(status), lose=_leads(status), seen=self._seen(status),
+        )  # fmt: skip
+
+    async def _audit(self, screen: Screen) -> Response:
+        changes = await screen.context.client.audit()
+        return self._rendered(screen.request, screen, "audit.html", changes=changes)
+
+    async def _search(self, screen: Screen) -> Response:
+        """The first that fits: an id, a queue, a type, an error."""
+        text = screen.request.query_params.get("q", "").strip()
+        client = screen.context.client
+        digits = text.replace("-", "").lower()
+        if len(digits) >= ID_DIGITS_MIN and all(mark in "0123456789abcdef" for mark in digits):
+            found = (await client.list(id_prefix=text, limit=2)).tasks
+            if len(found) == 1:
+                return self._moved(f"/tasks/{found[0].id}")
+            if found:
+                return RedirectResponse(self._renderer.tasks_url(id_prefix=text), SEE_OTHER)
+        if any(queue.name == text for queue in await client.queues()):
+            return RedirectResponse(self._renderer.queue_url(text), SEE_OTHER)
+        by_name: list[Filters] = [{"type": text}, {"error": text}] if text else []
+        for found_by in by_name:
+            if (await client.list(limit=1, **found_by)).tasks:
+                return RedirectResponse(self._renderer.tasks_url(**found_by), SEE_OTHER)
+        nothing = NotFound(f"there is no task, queue, type or error {text[:100]!r}")
+        return self.trouble(screen.request, nothing, look_for=text)
+
+    # ---- buttons -------------------------------------------------------------------------------------
+
+    async def _bulk(self, screen: Screen) -> Response:
+        """What a button for many would do, before it does it."""
+        request = screen.request
+        name = request.path_params["operation"]
+        if name not in WORDS:
+            raise NotFound("there is no such button")
+        given = {key: value for key, value in request.query_params.multi_items() if value}
+        within = given.pop("within", "")
+        if within:
+            given["created_since"] = str(self._api.now() - tasks.FILTER["older_than"].parse("within", [within]))
+        given.pop("oldest_first", None)
+        operation = BY_NAME[name]
+        dry = await operation.call(screen.context, **operation.parse({**_multi(request, given), "dry_run": ["true"]}))
+        word, effect = WORDS[name]
+        options = " ".join(f"--{OPTIONS.get(key, key)} {command_word(value)}" for key, value in given.items())
+        return self._rendered(
+            request, screen, "bulk.html", dry=dry, word=word, effect=effect, operation=name,
+            fields=list(given.items()) + ([] if dry.as_of is None else [("as_of", dry.as_of)]),
+            back=f"/tasks?{urlencode(given)}", command_line=f"{operation.command} {options}",
+        )  # fmt: skip
+
+    async def _do(self, screen: Screen) -> Response:
+        form = await read_form(screen.request)
+        operation = BY_NAME.get(screen.request.path_params["operation"])
+        if operation is None or operation.method == "GET":
+            raise NotFound("there is no such button")
+        back = _own(form.pop("back", ["/"])[0])
+        counted = form.pop("of", ["0"])[0]
+        once = form.pop(ONCE, [""])[0]
+        try:
+            arguments = operation.parse(form)
+            client = of_form(screen.context.client, once, operation.name, arguments)
+            answer = await operation.call(attrs.evolve(screen.context, client=client), **arguments)
+            said = _said(operation.name, form, answer)
+            if isinstance(answer, Job) and not answer.finished and answer.started_at is not None:
+                return self._moved(f"/jobs/{answer.operation}?{urlencode({'of': counted})}")
+        except (PermissionDenied, Unauthenticated):
+            raise
+        except TqError as error:
+            said = f"!{capitalized(error.message)}"
+        if operation.name == "purge_task" and not said.startswith("!"):
+            back = "/tasks"
+        if operation.name == "run_task_again" and not said.startswith("!"):
+            back = f"/tasks/{answer.id}"
+        return self._told(back, said)
+
+    async def _again(self, screen: Screen) -> Response:
+        form = await read_form(screen.request)
+        before: TaskInfo = await screen.context.client.get(screen.request.path_params["id"])
+        payload = before.payload or b""
+        shown = _form_text(before)
+        if before.celery is not None and shown is not None:
+            try:
+                payload = celery_tasks.sent_anew(payload, form.get("payload", [shown])[0].encode())
+            except ValueError as error:
+                return self._told(f"/tasks/{before.id}", f"!These are no arguments: {error}. Nothing was submitted.")
+        elif "payload" in form and shown is not None:
+            text = form["payload"][0].replace("\r\n", "\n")  # browsers write line ends as they like
+            if text != LINE_END.sub("\n", shown):
+                try:
+                    if before.content_type == JSON:
+                        json.loads(text)
+                except ValueError as error:
+                    return self._told(f"/tasks/{before.id}", f"!This is not JSON: {error}. Nothing was submitted.")
+                payload = text.replace("\n", next(iter(LINE_END.findall(shown)), "\n")).encode()
+        headers = {name: text for name, text in before.headers.items() if name != AGAIN_HEADER}
+        spec = TaskSpec(
+            before.type, payload, before.queue, before.priority, tags=before.tags, headers=headers, timeout=before.timeout,
+            retry=None if before.attempts_max is None else Retry(before.attempts_max), content_type=before.content_type or CONTENT_TYPE_DEFAULT,
+        )  # fmt: skip
+        made = await of_form(screen.context.client, form.get(ONCE, [""])[0], "again", {"spec": spec}).submit_spec(spec)
+        return self._told(f"/tasks/{made.id}", "Submitted as a new task: this one.")
+
+    async def _answer(self, screen: Screen) -> Response:
+        """To a question of a function."""
+        client = screen.context.client
+        asked: TaskInfo = await client.get(screen.request.path_params["id"], parts=0)
+        back = f"/tasks/{asked.id}"
+        try:
+            answer = promise_form.read(
+                promise_form.fields_of(promise_form.schema_in(asked)), await read_form(screen.request)
+            )
+            is_new = await client.complete(asked.id, tasks.written(answer), content_type=JSON)
+        except TqError as error:
+            return self._told(back, f"!{capitalized(error.message)}")
+        return self._told(back, "Answered." if is_new else "It had this answer already.")
+
+    # ---- keys ----------------------------------------------------------------------------------------
+
+    async def _keys(self, screen: Screen, made: Any = None) -> Response:
+        keys = await screen.context.client.list_keys(timeout=PATIENCE_S)
+        roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]
+        return self._rendered(
+            screen.request, screen, "keys.html", keys=list(reversed(keys)), made=made, roles=roles, next_key=api_keys.new(RealRandom()).text,
+        )  # fmt: skip
+
+    async def _make_key(self, screen: Screen) -> Response:
+        """Who clicks twice must not lose what the first answer would have shown: so the form has the key already."""
+        form = await read_form(screen.request)
+        key = form.pop("key", [None])[0]
+        made = await screen.context.client.create_key(**BY_NAME["create_key"].parse(form), key=key)
+        return await self._keys(screen, made)
+
+    async def _login(self, request: Request) -> Response:
+        next_ = _own(request.query_params.get("next", "/"))
+        refusal = ""
+        try:
+            self._api.check(request)
+            if request.method == "POST":
+                form = await read_form(request)
+                next_ = _own(form.get("next", ["/"])[0])
+                key = form.get("key", [""])[0].strip()
+                async with AsyncExitStack() as stack:
+                    context = await self._api.context(stack, key, request)
+                    login = await context.client.log_in()
+                response = self._moved(next_)
+                self._api.logins.begin(login, response, is_secure=_is_secure(request))
+                return response
+        except WrongHost as error:
+            return self.trouble(request, error)
+        except TqError as error:
+            refusal = capitalized(error.message)
+        return self._rendered(request, None, "login.html", 401 if refusal else 200, refusal=refusal, next=next_)
+
+    async def _logout(self, request: Request) -> Response:
+        try:
+            self._api.check(request)
+        except TqError as error:
+            return self.trouble(request, error)
+        response = self._moved("/login")
+        self._api.logins.end(request.cookies, response)
+        return response
+
+
+def _is_secure(request: Request) -> bool:
+    """Whether the browser came over HTTPS, also if a proxy keeps that to itself."""
+    return request.url.scheme == "https" or request.headers.get("origin", "").startswith("https:")
+
+
+def is_for_people(request: Request) -> bool:
+    return not request.url.path.startswith(f"{PREFIX}/") and "text/html" in request.headers.get("accept", "")
+
+
+ID_DIGITS_MIN: Final = 6
+JOBS_SHOWN: Final = 100
+ALL_WELL: Final[dict[str, Any]] = {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]}
+"""For the problems of queues alone."""
+OPTIONS: Final = {"id_prefix": "id", "created_since": "since", "created_until": "until", "ended_until": "older-than"}
+"""Filters that have another name on the command line."""
+
+
+def command_word(value: str) -> str:
+    return command("get_task", {"id": value}).removeprefix("tq status ")
+
+
+async def _visitor(context: RequestContext) -> Visitor:
+    try:
+        return await context.client.who_am_i()
+    except Unsupported:  # an older broker: it refuses by itself what may not be
+        return Visitor("", tuple(names_of(ALL)))
+
+
+PART_RESULT: Final = 2
+"""What has the last error."""
+
+
+async def _with_errors(context: RequestContext, found: Sequence[TaskInfo]) -> list[TaskInfo]:
+    """Lists come without errors, and of dead tasks that is what one wants to see."""
+
+    async def full(task: TaskInfo) -> TaskInfo:
+        try:
+            return attrs.evolve(task, error=(await context.client.get(task.id, parts=PART_RESULT)).error)
+        except NotFound:  # purged meanwhile
+            return task
+
+    dead = [task for task in found if task.state == "dead"]
+    by_id = {task.id: task for task in await together(*[partial(full, task) for task in dead])}
+    return [by_id.get(task.id, task) for task in found]
+
+
+def _form_text(task: TaskInfo) -> str | None:
+    """What can be changed before it runs again: the payload, of Celery's tasks the arguments. None: nothing."""
+    if task.celery is None:
+        return editable(task.payload or b"", task.content_type)
+    arguments = celery_tasks.editable(task.payload or b"")
+    return None if arguments is None else editable(arguments, JSON)
+
+
+def _why(task: TaskInfo, text: str) -> str:
+    """Without what stands beside it: the state, and the last error."""
+    return text.removeprefix(task.state).lstrip(":, ").partition("; last error: ")[0]
+
+
+def _lately(history: History | None) -> dict[str, tuple[float, float, float]]:
+    return {} if history is None else history.lately
+
+
+def _about(history: History, queue: str) -> History:
+    """Without what happened to other queues."""
+    return attrs.evolve(history, marks=tuple(mark for mark in history.marks if mark.facts.get("queue", queue) == queue))
+
+
+def _by_wait(found: Sequence[QueueInfo]) -> list[QueueInfo]:
+    """Those that wait longest first; then by name."""
+    return sorted(found, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
+
+
+def _states(given: Mapping[str, str], chosen: Sequence[str]) -> list[tuple[str, str, bool]]:
+    """``(name, query, whether it is chosen)``: each a link that keeps the other filters."""
+    others = {name: value for name, value in given.items() if name != "state"}
+    found = [("all", urlencode(others), not any(chosen))]
+    return found + [(name, urlencode({"state": name, **others}), name in chosen) for name in STATES_SHOWN]
+
+
+STATES_SHOWN: Final = (
+    "pending",
+    "running",
+    "scheduled",
+    "waiting",
+    "completed",
+    "dead",
+    "cancelled",
+    "expired",
+    "skipped",
+)
+
+
+def _leads(status: Mapping[str, Any]) -> str:
+    leader, lose = status["cluster"].get("leader"), status["may_lose"]
+    if not leader:
+        return "No node leads"
+    if len(status["nodes"]) == 1:
+        return f"{leader} is the only node."
+    return f"{leader} leads. {f'{lose} more' if lose else 'No other'} {'node' if lose < 2 else 'nodes'} may fail."
+
+
+def _part(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
+    """What a screen shows of them, and where that is."""
+    skip = _number(request, "skip")
+    if skip >= len(rows):  # there are fewer now
+        skip = 0
+    shown = rows[skip : skip + ROWS_SHOWN]
+    return shown, {"skip": skip, "end": skip + len(shown), "many": len(rows)}
+
+
+def _number(request: Request, name: str) -> int:
+    """Of the address; 0 for what is none."""
+    text = request.query_params.get(name, "")
+    return int(text) if text.isdecimal() and len(text) <= DIGITS_MAX else 0
+
+
+DIGITS_MAX: Final = 12
+
+
+def _chapter(path: str) -> str:
+    """Under which address of NAV a screen is found."""
+    first = "/" + path.split("/")[1]
+    return "/tasks" if first in ("/groups", "/jobs", "/bulk") else first
+
+
+def _address(request: Request) -> str:
+    """For links, which must not carry on a key that somebody has pasted."""
+    return masked(_raw_address(request))
+
+
+def _raw_address(request: Request) -> str:
+    return request.url.path + (f"?{request.url.query}" if request.url.query else "")
+
+
+def _own(address: str) -> str:
+    """A path of ours; browsers take two slashes, or a backslash, for another host."""
+    return (
+        address if address.startswith("/") and not address.startswith(("//", "/\\")) and address.isprintable() else "/"
+    )
+
+
+def _multi(request: Request, given: Mapping[str, str]) -> dict[str, list[str]]:
+    """With each value of those that were given several times."""
+    return {
+        name: [text for text in request.query_params.getlist(name) if text] or [value] for name, value in given.items()
+    }
+
+
+def _said(name: str, form: Mapping[str, list[str]], answer: Any) -> str:
+    """What a button has done, in a sentence."""
+    if isinstance(answer, Job):
+        if name == "stop_job":
+            return "It is stopped." if answer.end == "stopped" else "It was over before."
+        many = f"{PAST[answer.verb]} {answer.done:,} task{'' if answer.done == 1 else 's'}"
+        return f"{many}." if answer.finished else f"{many}; there are more, {answer.verb} again."
+    if name == "run_task_again":
+        return "Submitted as a new task: this one."
+    if isinstance(answer, tasks.State):
+        return f"The task is {answer.state} now." if name != "purge_task" else "The task is deleted."
+    if name == "run_cron":
+        return "Its task is submitted."
+    about = form.get("name") or form.get("key") or form.get("to") or [""]
+    return f"{about[0]}: {DONE.get(name, 'done')}."
+
+
+PAST: Final = {"cancel": "Cancelled", "retry": "Retried", "purge": "Deleted"}
+DONE: Final = {
+    "pause_cron": "paused", "resume_cron": "resumed", "drain_worker": "finishes what it runs, and ends",
+    "pause_queue": "paused", "resume_queue": "resumed", "set_queue": "saved", "revoke_key": "revoked", "transfer_leadership": "leads now",
+}  # fmt: skip

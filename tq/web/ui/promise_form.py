@@ -1,0 +1,133 @@
+"""A form for who answers a question, made from the JSON Schema that the question has with it.
+
+What people know of JSON is not asked of them: a yes or no is two buttons, an object has a field for each of its
+members. Whatever this does not know is a field for JSON.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal
+
+import attrs
+
+from tq.client.models import TaskInfo
+from tq.errors import InvalidRequest
+from tq.model.enums import ANSWER_HEADER
+from tq.web.api.responses import loads
+
+Schema = Mapping[str, Any]
+Kind = Literal["yes_no", "choice", "integer", "number", "text", "date", "json"]
+FIELDS_MAX: Final = 50
+UNANSWERED: Final = "unanswered"
+"""Reason of a promise that waits."""
+WHOLE: Final = "answer"
+"""Name of the field for an answer that is no object."""
+
+
+@attrs.frozen
+class Field:
+    """choices: texts of JSON. may_be_left_out: an empty one is null, or is not there."""
+
+    name: str
+    label: str
+    kind: Kind
+    choices: Sequence[str] = ()
+    may_be_left_out: bool = False
+    may_be_null: bool = False
+
+    def read(self, text: str) -> Any:
+        """Raises InvalidRequest."""
+        if self.kind in ("text", "date"):
+            return text
+        try:
+            value = loads(text)
+        except (ValueError, RecursionError):
+            raise InvalidRequest.of(self.label or "the answer", text, WORDS[self.kind]) from None
+        fits = text in self.choices if self.choices else self.kind == "json" or type(value) in TYPES[self.kind]
+        if not fits:
+            raise InvalidRequest.of(self.label or "the answer", text, WORDS[self.kind])
+        return value
+
+
+TYPES: Final[dict[str, tuple[type, ...]]] = {"yes_no": (bool,), "integer": (int,), "number": (int, float)}
+WORDS: Final = {
+    "yes_no": "must be true or false", "choice": "must be one of those that are offered", "integer": "must be a whole number",
+    "number": "must be a number", "json": "must be JSON",
+}  # fmt: skip
+
+
+@attrs.frozen
+class Asked:
+    question: str
+    fields: Sequence[Field]
+
+
+def asked(task: TaskInfo) -> Asked | None:
+    """None: it is no question, or is answered."""
+    if task.reason != UNANSWERED:
+        return None
+    try:
+        question = json.loads(task.payload or b"{}")["question"]
+    except (ValueError, RecursionError, KeyError, TypeError):
+        question = "Your answer"
+    text = question if isinstance(question, str) else json.dumps(question, ensure_ascii=False, indent=2)
+    return Asked(text, fields_of(schema_in(task)))
+
+
+def schema_in(task: TaskInfo) -> Schema:
+    """Of what somebody has submitted: it may be anything."""
+    try:
+        found = json.loads(task.headers.get(ANSWER_HEADER, "{}"))
+    except (ValueError, RecursionError):
+        return {}
+    return found if isinstance(found, dict) else {}
+
+
+def fields_of(schema: Schema) -> list[Field]:
+    """One, or one for each member of an object."""
+    members = schema.get("properties")
+    if schema.get("type") != "object" or not isinstance(members, dict) or not 0 < len(members) <= FIELDS_MAX:
+        return [_field(WHOLE, "", schema, is_required=True)]
+    required = schema.get("required")
+    needed = required if isinstance(required, list) else []
+    return [_field(f"{WHOLE}.{name}", name, part, is_required=name in needed) for name, part in members.items()]
+
+
+def _field(name: str, label: str, schema: Any, *, is_required: bool) -> Field:
+    schema = schema if isinstance(schema, dict) else {}
+    parts = schema.get("anyOf")
+    may_be_null = isinstance(parts, list) and {"type": "null"} in parts
+    if may_be_null and len(parts) == 2:
+        schema = next((part for part in parts if part != {"type": "null"} and isinstance(part, dict)), {})
+    choices = schema.get("enum")
+    texts = [json.dumps(choice, ensure_ascii=False) for choice in choices] if isinstance(choices, list) else []
+    kind: Kind = "choice" if texts else KINDS.get((str(schema.get("type")), str(schema.get("format", ""))), "json")
+    return Field(name, label, kind, texts, not is_required or may_be_null, may_be_null)
+
+
+KINDS: Final[dict[tuple[str, str], Kind]] = {
+    ("boolean", ""): "yes_no",
+    ("integer", ""): "integer",
+    ("number", ""): "number",
+    ("string", ""): "text",
+    ("string", "date"): "date",
+    ("string", "date-time"): "text",
+    ("string", "time"): "text",
+}
+
+
+def read(fields: Sequence[Field], form: Mapping[str, Sequence[str]]) -> Any:
+    """The answer, as JSON has it. Raises InvalidRequest."""
+    found: dict[str, Any] = {}
+    for field in fields:
+        text = form.get(field.name, [""])[0].replace("\r\n", "\n")
+        if text == "" and field.may_be_left_out:
+            if field.may_be_null:
+                found[field.label] = None
+        elif text == "" and field.kind != "text":
+            raise InvalidRequest(f"{field.label or 'the answer'} is missing", detail={"field": field.label})
+        else:
+            found[field.label] = field.read(text)
+    return found.get("") if fields[0].name == WHOLE else found

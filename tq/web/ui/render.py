@@ -1,0 +1,317 @@
+"""Templates, and the words and numbers in them. All that users have made is escaped by the engine."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+from uuid import UUID
+
+import jinja2
+from markupsafe import Markup
+
+from tq.client.models import Mark, Progress, TaskInfo, WorkerInfo
+from tq.client.operations.api_keys import Change
+from tq.model.task_options import NOTES
+from tq.observability.node_diagnostics import LOOK, TO_DECIDE, Problem, standing, why
+from tq.protocol.outcomes import without_log
+from tq.system import Clock
+from tq.util.shell_quote import quoted
+from tq.util.time_format import moment, plain
+from tq.web.api.routes import BY_NAME
+from tq.web.api.tasks import is_id
+from tq.web.svg.charts import Line
+from tq.web.ui.health_summary import RARE, capitalized
+from tq.web.ui.truncate import Excerpts, readable
+
+HERE: Final = Path(__file__).parents[1]
+TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+
+
+NOW: Final = "now"
+HEX_ID: Final = re.compile(r"\b([0-9a-f]{32})\b")
+CLOCK_S_MAX: Final = 14 * 3_600
+"""Of a moment that is told by the clock."""
+
+
+class Renderer:
+    """
+    Attributes:
+        files: what stands under /static, by name: type and bytes.
+    """
+
+    def __init__(self, clock: Clock, root: str = "", log_url: str = "") -> None:
+        """root: prefix of all addresses, as a proxy has it. log_url: see ``HttpSection`` of the configuration."""
+        self._clock = clock
+        self.root = root
+        self._log_url = log_url
+        self.files = {
+            file.name: (TYPES[file.suffix], file.read_bytes()) for file in sorted((HERE / "static").iterdir())
+        }
+        versions = {name: blake2b(data, digest_size=6).hexdigest() for name, (_type, data) in self.files.items()}
+        self._engine = jinja2.Environment(
+            loader=jinja2.FileSystemLoader(HERE / "templates"), autoescape=True, trim_blocks=True, lstrip_blocks=True,
+            undefined=jinja2.StrictUndefined,
+        )  # fmt: skip
+        self._engine.filters.update(
+            ago=self._ago, age=self._age, clock=self._clock_time, moment=moment, span=plain, count=count, short=short, rate=rate, speed=speed, linked=self.linked, change=change_words, told=told, why=why, standing=standing, axis=axis, bytes=size, series=series, clock_text=time_of_day, mark=mark_words, what=what, spans=spans,
+            facts=facts, progress=progress_words, host=host, plain_number=plain_number, capitalize_first=capitalized,
+        )  # fmt: skip
+        self._engine.globals.update(
+            root=root, static=lambda name: f"{root}/static/{name}?{versions[name]}", queue_url=self.queue_url,
+            tasks_url=self.tasks_url, celery_url=self.celery_url, problem_url=self.problem_url, command=command, served=served, logs_of=self._logs_of,
+            without_log=without_log, notes=NOTES, look=LOOK, to_decide=TO_DECIDE, readable=readable,
+        )  # fmt: skip
+
+    def page(self, template: str, **values: Any) -> str:
+        excerpt = Excerpts()
+        return self._engine.get_template(template).render(values, excerpt=excerpt, carried=partial(carried, excerpt))
+
+    def _ago(self, epoch: float) -> str:
+        """``9 min ago``, ``in 5 s``, ``now``."""
+        text = self._age(epoch)
+        return text if text == NOW or text.startswith("in ") else f"{text} ago"
+
+    def _age(self, epoch: float) -> str:
+        """The same where a heading says it."""
+        passed_s = self._clock.wall_ms() / 1000 - epoch
+        if passed_s <= -1:
+            return f"in {plain(-passed_s)}"
+        return plain(float(round(passed_s))) if passed_s >= 1 else NOW
+
+    def _clock_time(self, epoch: float) -> Markup:
+        """``02:41``, which the script turns into the time of the visitor; of another day how long ago that was."""
+        when = moment(epoch)
+        if abs(self._clock.wall_ms() / 1000 - epoch) > CLOCK_S_MAX:
+            return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(when, self._ago(epoch))
+        return Markup('<time datetime="{0}" title="{0}" data-clock="{1:.0f}">{2}</time>').format(
+            when, epoch, time_of_day(epoch)
+        )
+
+    def queue_url(self, name: str) -> str:
+        if "/" in name or self.root == "/queues":  # else a queue "tasks" may look like the list of tasks there
+            return f"{self.root}/queues/~?{urlencode({'name': name})}"
+        return f"{self.root}/queues/{quote(name, safe='')}"
+
+    def tasks_url(self, **filters: Any) -> str:
+        return f"{self.root}/tasks?{urlencode(filters)}"
+
+    def celery_url(self, id: str) -> str:
+        """Celery's ids may be any text. Then they are tags."""
+        return f"{self.root}/tasks/{id}" if is_id(id) else self.tasks_url(tag=id)
+
+    def problem_url(self, problem: Problem) -> str:
+        match problem.code:
+            case "dead":
+                return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
+            case "failing":
+                return f"{self.root}/failures"
+            case "no_worker" | "behind" | "queue_full" | "paused" if problem.about:
+                return self.queue_url(problem.about)
+            case "stuck" | "no_worker":
+                return f"{self.root}/workers"
+        return f"{self.root}/cluster"
+
+    def _logs_of(self, id: str, worker: str | None, epoch: float | None) -> str | None:
+        """Where the logs of an attempt are; None: nobody has said it, or there was none."""
+        if not self._log_url or epoch is None:
+            return None
+        values = {"id": id, "worker": worker or "", "time": moment(epoch), "time_ms": f"{epoch * 1000:.0f}"}
+        return filled(self._log_url, values)
+
+    def linked(self, text: str) -> Markup:
+        """With links where it names tasks."""
+        parts = HEX_ID.split(text)
+        for at in range(1, len(parts), 2):
+            id = str(UUID(parts[at]))
+            parts[at] = Markup('<a class="id" href="{}/tasks/{}">{}</a>').format(self.root, id, id)
+        return Markup("").join(parts)
+
+
+def filled(template: str, values: Mapping[str, str]) -> str:
+    for name, value in values.items():
+        template = template.replace(f"{{{name}}}", quote(value, safe=""))
+    return template
+
+
+def carried(excerpt: Excerpts, data: bytes, content_type: str | None) -> Markup:
+    """A payload or result."""
+    if not data:
+        return Markup('<p class="soft">empty</p>')
+    text = readable(data, content_type)
+    body = (
+        Markup('<p class="soft">not text</p>')
+        if text is None
+        else Markup('<pre tabindex="0">{}</pre>').format(excerpt(text))
+    )
+    return body + Markup('<p class="soft">{}, {}</p>').format(content_type or "bytes", size(len(data)))
+
+
+def count(number: int | None) -> str:
+    """Nothing for nothing: a table of zeros says nothing."""
+    return f"{number:,}" if number else ""
+
+
+def short(number: int) -> str:
+    """For large type: ``15.2 M``."""
+    return f"{number:,}" if number < MILLION else f"{number / MILLION:,.1f}\xa0M"
+
+
+MILLION: Final = 1_000_000
+
+
+def rate(number: float | None) -> str:
+    if number is None:
+        return "?"
+    return f"{number:,.0f}" if number >= 10 or number == 0 else f"{number:.1f}"
+
+
+def spans(lengths: Sequence[float | None]) -> list[str]:
+    return ["none" if length is None else plain(length) for length in lengths]
+
+
+def axis(number: float) -> str:
+    return f"{number:,.10g}"
+
+
+def speed(number: float | None) -> Markup:
+    """Nothing for nothing; what is rare, a minute."""
+    if not number:
+        return Markup("")
+    value, unit = (rate(number), "/s") if number >= RARE else (f"{number * 60:.0f}", "/min")
+    return Markup("{}<small>{}</small>").format(value, unit)
+
+
+def size(number: int | None) -> str:
+    if number is None:
+        return ""
+    if number == 1:
+        return "1 byte"
+    value = float(number)
+    for unit in ("bytes", "KiB", "MiB", "GiB"):
+        if value < 1024:
+            return f"{value:.0f} {unit}" if unit == "bytes" or value >= 10 else f"{value:.1f} {unit}"
+        value /= 1024
+    return f"{value:.1f} TiB"
+
+
+def time_of_day(epoch: float) -> str:
+    """Of UTC."""
+    return moment(epoch)[11:16]
+
+
+def series(lines: Sequence[Line]) -> str:
+    return json.dumps({line.name: [None if v is None else round(v, 1) for v in line.values] for line in lines})
+
+
+def mark_words(mark: Mark) -> str:
+    facts = mark.facts
+    by = f" by {facts['by']}" if facts.get("by") else ""
+    match mark.kind:
+        case "leader":
+            return f"{facts.get('node') or facts.get('leader') or 'another node'} leads"
+        case "queue_paused":
+            return f"{facts.get('queue')} paused{by}"
+        case "queue_resumed":
+            return f"{facts.get('queue')} resumed{by}"
+        case "queue_set":
+            return f"{facts.get('queue')} set{by}"
+        case "workers":
+            return f"workers run {facts['app_version'] or 'tq ' + str(facts['version'])}"
+    return mark.kind.replace("_", " ")
+
+
+CHANGES: Final = {
+    "queue.set": "set", "cron.set": "set schedule", "cron.pause": "paused schedule", "cron.resume": "resumed schedule", "cron.remove": "removed schedule",
+    "cron.run": "ran schedule", "key.create": "made key", "key.revoke": "revoked key", "key.rotate": "renewed key", "tasks.cancel": "cancelled tasks",
+    "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped a job", "worker.drain": "drained", "cluster.transfer": "let another node lead",
+    "cluster.replace": "replaced a node",
+}  # fmt: skip
+
+
+def change_words(change: Change) -> str:
+    if change.outcome:
+        return f"requested {change.what}, which failed:"
+    if change.what == "queue.set" and "paused" in change.facts:
+        return "paused" if change.facts["paused"] else "resumed"
+    return CHANGES.get(change.what, change.what)
+
+
+def told(change: Change) -> str:
+    """Its facts: ``mail, paused, reason provider is down``."""
+    found = []
+    for name, value in change.facts.items():
+        if value in (None, "", []) or name == "paused" or (name == "key" and "name" in change.facts):
+            continue
+        text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
+        if name in ("tasks", "rejected"):
+            found.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
+            continue
+        found.append(name if value is True else text if name in ABOUT else f"{name} {text}")
+    return ", ".join(found)
+
+
+ABOUT: Final = ("queue", "name", "key", "to", "node", "worker", "permissions", "reason")
+
+
+def host(address: str) -> str:
+    """Without the port, which tells nobody anything."""
+    return address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
+
+
+def what(task: TaskInfo) -> str:
+    """What one wants to know of it in a list, in a few words."""
+    if task.error:
+        return f"{task.error[0]}: {task.error[1]}"[:120]
+    if task.state == "running" and task.worker:
+        return f"on {task.worker}"
+    if task.state == "completed" and task.started_at and task.ended_at:
+        return f"took {plain(task.ended_at - task.started_at)}"
+    return REASONS.get(task.reason or "", task.reason or "")
+
+
+REASONS: Final = {
+    "poison": "its worker was lost too often",
+    "deadline": "its deadline passed",
+    "unmet": "a task that it depends on did not end as needed",
+    "unneeded": "it was for a failure that did not happen",
+    "members": "some members did not complete",
+    "replaced": "a later task took its place",
+    "asleep": "its function waits",
+    "unanswered": "it waits for an answer",
+    "abandoned": "it was left open, and nothing more was added",
+}
+"""Of tasks and groups that have no error of their own."""
+
+
+def facts(worker: WorkerInfo) -> dict[str, Any]:
+    """What it says of itself."""
+    known = dict.fromkeys(("slots", "stuck", "rss_bytes", "version", "app_version"))
+    return {**known, **worker.info, **worker.stats}
+
+
+def served(workers: Sequence[WorkerInfo], queue: str) -> int:
+    return sum(1 for worker in workers if queue in worker.queues)
+
+
+def progress_words(progress: Progress) -> str:
+    text = f"{progress.done:g}"
+    if progress.total:
+        text += f" of {progress.total:g}"
+    return f"{text}: {progress.note}" if progress.note else text
+
+
+def plain_number(value: Any) -> str:
+    """For a form."""
+    return "" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def command(operation: str, fields: Mapping[str, Any]) -> str:
+    """The same on the command line."""
+    given = {name: quoted(str(value)) for name, value in fields.items()}
+    return BY_NAME[operation].command.format_map({**dict.fromkeys(BY_NAME[operation].kinds, "…"), **given})

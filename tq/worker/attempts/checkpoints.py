@@ -1,0 +1,182 @@
+"""How a handler waits until its checkpoint is durable: on a thread by blocking it, on a loop by awaiting.
+
+Theory. The channel of the context takes the checkpoint away and tells later what became of it. A thread that waits for
+that does not hear the order to stop (see ``interrupt``: an exception waits until a call of C returns). So a context
+that is cancelled wakes those that wait; they wait on in short steps for a while, and between two of them the order
+comes. Who was cancelled before, and keeps a last checkpoint on the way out, just waits.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from tq.errors import InvalidRequest, InvalidState, TqError
+from tq.protocol.outcomes import check_checkpoint
+from tq.util.event_loop import loop_here
+from tq.worker.process_state import forks
+
+if TYPE_CHECKING:
+    from tq.worker.attempts.inputs import Page
+    from tq.worker.context import Context
+
+STEP_S: Final = 0.01
+STEPS: Final = 200
+
+_numbers: Final = itertools.count(1)
+"""Of checkpoints, rising over the life of this process; so within an attempt, too."""
+
+
+class Wait:
+    """A thread that waits, until it ``is_answered``. ``wake`` it when its context is cancelled."""
+
+    def __init__(self) -> None:
+        self._event = threading.Event()
+        self.is_answered = False
+        self._error: TqError | None = None
+
+    def answer(self, error: TqError | None) -> None:
+        self._error = error
+        self.is_answered = True
+        self._event.set()
+
+    def wake(self) -> None:
+        self._event.set()
+
+    def wait(self) -> None:
+        """Raises what it was answered with."""
+        self._event.wait()
+        if not self.is_answered:
+            self._event.clear()
+            for _ in range(STEPS):
+                if self.is_answered or self._event.wait(STEP_S):
+                    break
+            while not self.is_answered:
+                self._event.wait()
+                self._event.clear()
+        if self._error is not None:
+            raise self._error
+
+
+def save(context: Context, data: bytes | None) -> None:
+    """``Context.checkpoint``."""
+    raw = _checked(data)
+    if loop_here():
+        raise InvalidRequest(
+            "checkpoint() blocks, and would hold up the event loop and all its handlers: await ctx.acheckpoint(data) instead"
+        )
+    channel = context.channel
+    if channel is not None:
+        wait = Wait()
+        waits = context.aside.waits
+        waits.append(wait)
+        try:
+            channel.save(context, next(_numbers), raw, wait.answer)
+            wait.wait()
+        finally:
+            waits.remove(wait)
+    context.checkpoint_data = raw
+
+
+def get(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
+    """More of the results that the task takes, or of what it remembers.
+    Blocks, and hears the order to stop as ``save`` does."""
+    if loop_here():
+        raise InvalidRequest(
+            "results that come page by page block the event loop here: declare the parameter as AsyncIterable, or as list"
+        )
+    assert context.channel is not None, "there are more results, and nobody to ask for them"
+    wait = Wait()
+    found: list[Page] = []
+
+    def got(page: Page | TqError) -> None:
+        if not isinstance(page, TqError):
+            found.append(page)
+        wait.answer(page if isinstance(page, TqError) else None)
+
+    waits = context.aside.waits
+    waits.append(wait)
+    try:
+        context.channel.more(context, next(_numbers), cursor, got, is_memory)
+        wait.wait()
+    finally:
+        waits.remove(wait)
+    return found[0]
+
+
+async def aget(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
+    """``get`` in a coroutine."""
+    assert context.channel is not None, "there are more results, and nobody to ask for them"
+    event, post = event_here()
+    found: list[Page | TqError] = []
+
+    def got(page: Page | TqError) -> None:
+        found.append(page)
+        try:
+            post(event.set)
+        except RuntimeError:  # the loop is over, and nobody waits any more
+            return
+
+    context.channel.more(context, next(_numbers), cursor, got, is_memory)
+    await event.wait()
+    page = found[0]
+    if isinstance(page, TqError):
+        raise page
+    return page
+
+
+async def asave(context: Context, data: bytes | None) -> None:
+    """``Context.acheckpoint``, on trio or asyncio."""
+    raw = _checked(data)
+    channel = context.channel
+    if channel is not None:
+        event, post = event_here()
+        errors: list[TqError | None] = []
+
+        def done(error: TqError | None) -> None:
+            errors.append(error)
+            try:
+                post(event.set)
+            except RuntimeError:  # the loop is over, and nobody waits any more
+                return
+
+        channel.save(context, next(_numbers), raw, done)
+        await event.wait()
+        if errors[0] is not None:
+            raise errors[0]
+    context.checkpoint_data = raw
+
+
+def event_here() -> tuple[Any, Callable[[Callable[[], None]], object]]:
+    """An event of the loop that runs here, and how to have it set from any thread. Each is imported by who uses it."""
+    if loop_here() == "trio":
+        import trio
+
+        thread, token = threading.get_ident(), trio.lowlevel.current_trio_token()
+
+        def post(call: Callable[[], object]) -> None:
+            if threading.get_ident() == thread:
+                call()  # the worker's own loop: to wake it takes a turn, and as long as the rest
+            else:
+                token.run_sync_soon(call)
+
+        return trio.Event(), post
+    import asyncio
+
+    return asyncio.Event(), asyncio.get_running_loop().call_soon_threadsafe
+
+
+def _checked(data: bytes | None) -> bytes | None:
+    if forks.is_copy():
+        raise InvalidState(
+            "this process is a copy that a handler made by fork: only the handler itself can keep a checkpoint"
+        )
+    if data is None:
+        return None
+    if not isinstance(data, (bytes, bytearray, memoryview)):
+        raise InvalidRequest.of("data", data, "must be bytes, or None for nothing any more")
+    raw = bytes(data)
+    check_checkpoint(raw)
+    return raw

@@ -1,0 +1,174 @@
+"""Rows on their way to the broker, which keeps them for later runs.
+
+Those of one task leave one batch after the other, as the broker takes only the next number; what comes meanwhile makes
+up the next batch. Any thread may call.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from tq import limits
+from tq.errors import StaleFence, TqError, Unsupported
+from tq.model.enums import ReportOutcome
+from tq.verdicts import Fatal, Snooze, Stopped
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+BATCH_BYTES: Final = limits.MIB
+BATCH_ROWS: Final = 20
+Row = tuple[bytes, bytes | None, bool]
+"""The row, its undo, and whether it came further."""
+Condition = Callable[[], bool]
+Stored = tuple[int, list[Any]] | TqError
+"""What became of rows: their log time, and an answer for each as of a report."""
+Kept = Callable[[Stored], None]
+
+
+class MemoryLost(Fatal):
+    """The task cannot remember what it did, so it must not go on."""
+
+    __module__ = "tq.worker.steps.writing"  # Task errors and step records store this path.
+
+
+class NeedsUpgrade(Snooze):
+    """The attempt does not count, and its worker logs the message: what is to be upgraded."""
+
+    __module__ = "tq.worker.steps.writing"  # Task errors and step records store this path.
+
+    def __init__(self, message: str, seconds: float) -> None:
+        super().__init__(seconds)
+        self.args = (message,)
+
+
+def old_cluster() -> NeedsUpgrade:
+    return NeedsUpgrade(
+        "this task has steps, which a cluster can remember once all of its nodes run a version that knows them: "
+        "tq cluster-status shows which do not",
+        60,
+    )
+
+
+def old_worker() -> NeedsUpgrade:
+    return NeedsUpgrade(
+        "this task remembers steps of a later version of tq, and goes on at a worker that has it: upgrade this one",
+        10,
+    )
+
+
+class Writing:
+    """
+    Attributes:
+        number: of the next row, over all runs.
+        failure: why rows could not be stored.
+    """
+
+    def __init__(self, context: Context, stored: Callable[[int], None]) -> None:
+        """stored: told the log time."""
+        self.number = 0
+        self.failure: BaseException | None = None
+        self.lock = threading.RLock()
+        self._context = context
+        self._stored = stored
+        self._waiting: list[Row] = []
+        self._is_sending = False
+        self._told: list[tuple[Condition, Callable[[], None]]] = []
+
+    def write(self, row: bytes, undo: bytes | None, *, is_further: bool) -> None:
+        """With the lock."""
+        if len(row) > limits.MEMORY_ROW_BYTES_MAX:
+            self._fail(
+                MemoryLost(
+                    f"a step has run, but what it returned has {len(row):,} bytes, of which a task can remember "
+                    f"{limits.MEMORY_ROW_BYTES_MAX:,}: store it elsewhere, and return a reference"
+                )
+            )
+            return
+        self._waiting.append((row, undo, is_further))
+        self._send()
+
+    def is_stored(self) -> bool:
+        """All that was written is, or never will be."""
+        return not self._is_sending and not self._waiting
+
+    def tell_when(self, condition: Condition, then: Callable[[], None]) -> None:
+        """``then`` is called once, on any thread, at once perhaps. Who changes what the condition
+        looks at calls ``look``."""
+        with self.lock:
+            if not condition():
+                self._told.append((condition, then))
+                return
+        then()
+
+    def look(self) -> None:
+        if not self._told:
+            return
+        with self.lock:
+            now = [one for one in self._told if one[0]()]
+            self._told = [one for one in self._told if one not in now]
+        for _condition, then in now:
+            then()
+
+    def _send(self) -> None:
+        """With the lock."""
+        if self._is_sending or not self._waiting:
+            return
+        count = size = 0
+        for row, undo, _is_further in self._waiting[:BATCH_ROWS]:
+            size += len(row) + len(undo or b"")
+            if count and size > BATCH_BYTES:
+                break
+            count += 1
+        rows, self._waiting = self._waiting[:count], self._waiting[count:]
+        self._is_sending = True
+        number = self.number
+        self.number += count
+        channel = self._context.channel
+        if channel is None:
+            self._answered((0, [0] * count))
+        else:
+            channel.remember(self._context, number, rows, self._answered)
+
+    def _answered(self, answer: Stored) -> None:
+        with self.lock:
+            if isinstance(answer, TqError):
+                self._fail(_refused(answer))
+            elif (failure := _lost(answer[1])) is not None:
+                self._fail(failure)
+            else:
+                self._stored(answer[0])
+            self._is_sending = False
+            if self.failure is not None:
+                self._waiting.clear()
+            self._send()
+        self.look()
+
+    def _fail(self, failure: BaseException) -> None:
+        """With the lock."""
+        self.failure = self.failure or failure
+
+
+def _refused(error: TqError) -> BaseException:
+    if isinstance(error, StaleFence):
+        return Stopped()
+    if isinstance(error, Unsupported):
+        return old_cluster()
+    if error.fault != "caller":
+        return error  # it may pass: another attempt goes on from here
+    return MemoryLost(f"the broker does not take what the task shall remember: {error.message}")
+
+
+def _lost(answers: list[Any]) -> BaseException | None:
+    for item in answers:
+        if item.__class__ is list:
+            if item[0] == ReportOutcome.FULL:
+                return MemoryLost(
+                    f"the task remembers as much as it can: {limits.MEMORY_ROWS_MAX:,} steps, waits and submits, of which "
+                    f"submit_many() is one, {limits.MEMORY_BYTES_MAX:,} bytes, {limits.UNDOS_MAX:,} undos. A loop without "
+                    "end goes on in a new task: submit it with the present state, as in poll.submit(state), and return"
+                )
+            return Stopped()  # another attempt may run
+    return None

@@ -1,0 +1,60 @@
+"""A child process's last log lines, in memory that the worker can still read after the child has died.
+
+The memory is a ring of fixed-size slots, one for each line. A checksum lets the worker skip a slot that was being
+written when it looked, or when the child was killed.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+import zlib
+from itertools import count
+from typing import Final
+
+from tq.protocol.outcomes import LOG_LINES_MAX
+from tq.worker.attempts.log_capture import LINE_CHARS_MAX
+from tq.worker.process_state import forks
+
+_CHECKSUM: Final = struct.Struct(">I")
+_HEAD: Final = struct.Struct(">QQQH")  # sequence number, fence, dropped lines, length of the text
+_SLOT_BYTES: Final = _CHECKSUM.size + _HEAD.size + 4 * LINE_CHARS_MAX
+RING_BYTES: Final = LOG_LINES_MAX * _SLOT_BYTES
+
+
+class Writer:
+    """The child's side. It uses a memory map, which keeps working if a task closes file descriptors."""
+
+    def __init__(self, path: str) -> None:
+        """Raises OSError if the system has no shared memory at ``path``."""
+        descriptor = os.open(path, os.O_RDWR)
+        try:
+            os.ftruncate(descriptor, RING_BYTES)
+            self._memory = mmap.mmap(descriptor, RING_BYTES)
+        finally:
+            os.close(descriptor)
+        self._numbers = count()
+
+    def write(self, fence: int, line: str, left_out: int) -> None:
+        if forks.is_copy():
+            return
+        number, text = next(self._numbers), line.encode(errors="replace")
+        body = _HEAD.pack(number, fence, left_out, len(text)) + text
+        slot = _CHECKSUM.pack(zlib.crc32(body)) + body
+        start = number % LOG_LINES_MAX * _SLOT_BYTES
+        self._memory[start : start + len(slot)] = slot
+
+
+def read(descriptor: int, fence: int) -> tuple[list[str], int]:
+    """Return an attempt's last lines, and the number of its dropped lines that the child has not reported."""
+    ring = os.pread(descriptor, RING_BYTES, 0)
+    found = []
+    for start in range(0, len(ring) - _SLOT_BYTES + 1, _SLOT_BYTES):
+        at = start + _CHECKSUM.size
+        number, of, left_out, length = _HEAD.unpack_from(ring, at)
+        body = ring[at : at + _HEAD.size + length]
+        if of == fence and _CHECKSUM.unpack_from(ring, start)[0] == zlib.crc32(body):
+            found.append((number, body[_HEAD.size :].decode(), left_out))
+    found.sort()
+    return [line for _number, line, _left_out in found], found[-1][2] if found else 0

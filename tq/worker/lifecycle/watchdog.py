@@ -1,0 +1,140 @@
+"""Sees from a thread of its own whether the event loops turn, and ends the process when
+a drain is over that its loop cannot end.
+
+Theory. A handler that blocks its event loop stops all others of that loop, and on the worker's own (trio) also claims,
+reports and the answer to SIGTERM. Nothing that runs on the loop can tell. So while coroutines run, each loop is asked
+for a sign; if none comes for HELD_MS, the stack of its thread says whose handler it is, and where it stands. A signal
+only leaves an order here, in a queue that may be used within signal handlers.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from typing import Final
+
+import attrs
+
+from tq.system import Clock
+from tq.worker.context import Context
+from tq.worker.executors import invoke as frames
+from tq.worker.lifecycle.reload import is_installed
+from tq.worker.log import get_log
+
+LOOK_S: Final = 0.25
+HELD_MS: Final = 1_000  # without a sign, before it is said
+LOST_MS: Final = 1_000  # the same at the end of a drain: a busy machine must not look like a held loop
+HINT: Final = "await what waits (trio.sleep, asyncio.sleep, handle.aresult()), or write the handler as def: then it runs in a thread"
+Post = Callable[[Callable[[], None]], object]
+"""Run a function on the loop soon; from any thread."""
+
+
+@attrs.define(eq=False)
+class Loop:
+    """thread: which runs it."""
+
+    name: str
+    thread: int
+    post: Post
+    asked_ms: int | None = None  # for a sign that did not come yet
+    is_told: bool = False
+
+    def answer(self) -> None:
+        self.asked_ms = None
+
+
+class Watch(threading.Thread):
+    """Put into ``loops`` what it shall see, then ``start``; ``drain`` when a signal came; ``stop``.
+
+    is_busy: coroutines run, so that the loops are worth a look. on_drain: called here, at once. on_end: the drain is
+    over, and the loop of the worker, which is the first, does not turn.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        is_busy: Callable[[], bool],
+        on_drain: Callable[[], None],
+        on_end: Callable[[], None],
+    ) -> None:
+        super().__init__(name="tq-watch", daemon=True)
+        self.loops: list[Loop] = []
+        self._clock = clock
+        self._is_busy = is_busy
+        self._on_drain = on_drain
+        self._on_end = on_end
+        self._orders: SimpleQueue[int | None] = SimpleQueue()
+        self._until_ms: int | None = None
+        self._log = get_log()
+
+    def drain(self, drain_ms: int) -> None:
+        """Safe in a signal handler."""
+        self._orders.put(drain_ms)
+
+    def stop(self) -> None:
+        self._orders.put(None)
+
+    def run(self) -> None:
+        while True:
+            try:
+                order = self._orders.get(timeout=LOOK_S)
+            except Empty:
+                if self.look():
+                    return
+                continue
+            if order is None:
+                return
+            if self._until_ms is None:
+                self._until_ms = self._clock.monotonic_ms() + order
+                self._on_drain()
+
+    def look(self) -> bool:
+        """Whether that was the end."""
+        now_ms = self._clock.monotonic_ms()
+        is_over = self._until_ms is not None and now_ms >= self._until_ms
+        if not is_over and not self._is_busy() and all(loop.asked_ms is None for loop in self.loops):
+            return False
+        for loop in self.loops:
+            if loop.asked_ms is None:
+                if loop.is_told:
+                    loop.is_told = False
+                    self._log.info("the event loop goes on", loop=loop.name)
+                loop.asked_ms = now_ms
+                loop.post(loop.answer)
+            elif now_ms - loop.asked_ms >= HELD_MS and not loop.is_told:
+                loop.is_told = True
+                self._log.warning(
+                    "a handler holds the event loop: nothing else runs there", loop=loop.name, **held_by(loop.thread)
+                )
+        asked_ms = self.loops[0].asked_ms
+        if is_over and asked_ms is not None and now_ms - asked_ms >= LOST_MS:
+            self._on_end()
+            return True
+        return False
+
+
+def held_by(thread: int) -> dict[str, str]:
+    """Which task it runs, and where in the user's code it stands; as values for the log."""
+    said = stands_at(thread)
+    at = sys._current_frames().get(thread)
+    while at is not None:
+        context = at.f_locals.get("context") if at.f_code is frames.acall.__code__ else None
+        if isinstance(context, Context):
+            said |= {"type": context.type, "id": context.id}
+            break
+        at = at.f_back
+    return {**said, "hint": HINT}
+
+
+def stands_at(thread: int) -> dict[str, str]:
+    """The line of the user's code that it is at, if it is; as a value for the log."""
+    at = sys._current_frames().get(thread)
+    while at is not None and is_installed(at.f_code.co_filename):
+        at = at.f_back
+    if at is None or at.f_globals.get("__name__") == "__main__":  # the program's first line
+        return {}
+    (line,) = traceback.StackSummary.extract([(at, at.f_lineno)])
+    return {"at": f"{line.filename}:{line.lineno} in {line.name}: {line.line}"}

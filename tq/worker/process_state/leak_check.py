@@ -1,0 +1,66 @@
+"""Threads and descriptors that handlers leave behind. A child process that has too many of them is replaced; of the
+worker's own they are said: in the log when they begin to pile up, and in each heartbeat."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import Final
+
+from tq.worker.log import get_log
+from tq.worker.process_state.restore import NUMBERS_MAX
+
+THREADS_MAX: Final = 100  # besides those that are there anyway
+PARTS: Final = 2  # half of the descriptors that a process may have
+
+
+def are_many(threads: int) -> bool:
+    """Here and now. threads: that are no handler's."""
+    return threading.active_count() - threads > THREADS_MAX or lowest_free() > most_descriptors() // PARTS
+
+
+def lowest_free() -> int:
+    """The lowest number that a new descriptor gets: so many are open at least."""
+    try:
+        number = os.dup(0)
+    except OSError:  # none is free, or 0 is
+        return most_descriptors() if _is_open(0) else 0
+    os.close(number)
+    return number
+
+
+def most_descriptors() -> int:
+    most = os.sysconf("SC_OPEN_MAX")
+    return most if most > 0 else NUMBERS_MAX
+
+
+def _is_open(number: int) -> bool:
+    try:
+        os.fstat(number)
+    except OSError:
+        return False
+    return True
+
+
+class Leftovers:
+    """``look`` is called with each heartbeat. Each doubling is said once."""
+
+    def __init__(self, threads: int) -> None:
+        """threads: that the worker has itself, at most."""
+        self._threads_max = threads + THREADS_MAX
+        self._descriptors_max = most_descriptors() // PARTS
+        self._log = get_log()
+
+    def look(self) -> dict[str, int]:
+        threads, descriptors = threading.active_count(), lowest_free()
+        if threads > self._threads_max:
+            self._threads_max = 2 * threads
+            self._log.warning("threads pile up: handlers start them and do not end them", threads=threads)
+        if descriptors > self._descriptors_max:
+            self._descriptors_max = (descriptors + most_descriptors()) // 2
+            self._log.warning(
+                "descriptors pile up: handlers open files or connections and do not close them",
+                open=descriptors,
+                most=most_descriptors(),
+            )
+        return {"threads": threads, "descriptors": descriptors}
