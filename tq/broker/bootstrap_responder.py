@@ -74,7 +74,11 @@ class Unformed:
                 connection.send(m.ClusterStatusReply(rid, self.status()))
             case _:
                 connection.send_error(
-                    rid, BrokerUnavailable(f"nothing was done: {self.why()}", retry_after=RETRY_AFTER_S)
+                    rid,
+                    BrokerUnavailable(
+                        f"this node cannot serve requests yet: {self.why()}. Nothing was changed",
+                        retry_after=RETRY_AFTER_S,
+                    ),
                 )
                 connection.send(m.GoAway("this node does not belong to a cluster yet", self._leader()))
 
@@ -85,7 +89,7 @@ class Unformed:
             connection.flush()
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
-        raise AssertionError("a node that waits grants nothing")
+        raise AssertionError("a node without a cluster never grants tasks")
 
     def connection_refused(self) -> None:
         """There are as many as it takes."""
@@ -98,19 +102,22 @@ class Unformed:
         if not self._is_new():
             reasons = [f"{id} ({_reason(ways.get(id, {}))})" for id in self._waits_for()]
             if (obstacle := self._obstacle()) is not None:
-                return f"{obstacle}. {me} has not heard from {', '.join(reasons)}" if reasons else obstacle
+                return f"{obstacle}. {me} is also waiting for {', '.join(reasons)}" if reasons else obstacle
             if not reasons:
                 return f"{me} is checking that no cluster exists before it forms a new one"
-            return f"{me} waits for {', '.join(reasons)} to form the cluster"
+            return f"{me} is waiting for {', '.join(reasons)} to form the cluster"
         if any(way.get("reachable") for way in ways.values()):
             if self._leader() is not None:
-                return f"{me} waits to be added to the cluster: tq cluster add {me}"
+                return f"{me} is waiting to be added to the cluster. Run `tq cluster add {me}`"
             return (
-                f"{me} is to be added to a cluster, and has heard of no leader yet: start the nodes of that cluster. To form a "
-                "new one, list 1, 3, 5 or 7 nodes in cluster.peers"
+                f"{me} is waiting to be added to a cluster, but has not found its leader yet. Start that cluster's "
+                "nodes. To form a new cluster instead, list 1, 3, 5 or 7 nodes in cluster.peers"
             )
         reasons = [f"{id} ({_reason(way)})" for id, way in ways.items()]
-        return f"{me} is to be added to a cluster, and reaches none of its nodes: {', '.join(reasons)}"
+        return (
+            f"{me} is waiting to be added to a cluster, but cannot reach any of that cluster's nodes: "
+            f"{', '.join(reasons)}"
+        )
 
     def status(self) -> dict[str, Any]:
         config = self.config
@@ -127,7 +134,7 @@ class Unformed:
     def close(self) -> None:
         """A broker takes over, or the process ends."""
         for connection in list(self.connections):
-            connection.send(m.GoAway("this node begins to serve", None))
+            connection.send(m.GoAway("this node is starting or stopping. Reconnect", None))
             connection.flush()
             connection.close()
 
@@ -139,7 +146,9 @@ class Unformed:
             if key is None and self.config.asks_for_keys and not is_spared(self.config, connection):
                 raise Unauthenticated(ASKS_FOR_KEY)
             if key is not None and not is_admin(key, self._admin_keys()):
-                raise BrokerUnavailable(f"this node cannot check keys yet: {self.why()}", retry_after=RETRY_AFTER_S)
+                raise BrokerUnavailable(
+                    f"this node cannot validate API keys yet: {self.why()}", retry_after=RETRY_AFTER_S
+                )
             connection.welcome(self._hello(message.rid))
         except TqError as error:
             connection.send_error(message.rid, error)

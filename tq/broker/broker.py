@@ -326,7 +326,9 @@ class Broker:
         is_new, self._was_removed = self.routing.is_removed and not self._was_removed, self.routing.is_removed
         if not is_new:
             return
-        self._context.log.warning("this node was removed from the cluster and serves no requests; stop it")
+        self._context.log.warning(
+            "this node was removed from the cluster and no longer serves requests. Stop its broker"
+        )
         refusal = self.routing.refusal()
         for connection in list(self.connections):
             if not connection.is_relayed and connection.protocol.state is State.OPEN:

@@ -20,7 +20,7 @@ from tq.broker.server.certificates import DAY_S, Certificates
 from tq.broker.server.connection_limits import shares
 from tq.config import Config
 from tq.errors import ConfigError
-from tq.raft.log.damage_messages import REBUILD, others_text
+from tq.raft.log.damage_messages import others_text
 from tq.raft.log.records import BadHeader, scan_segment, synced_behind
 from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.raft.log.segments import SEGMENT_SUFFIX
@@ -31,7 +31,7 @@ from tq.system import LOCK_NAME, Clock, RealDisk
 SYNCS: Final = 100
 SYNC_FILE: Final = "checkup.tmp"
 SYNC_BYTES: Final = 4 * limits.KIB
-DAMAGE: Final = f"check the disk first. On a single node, restore a backup. In a cluster: {REBUILD}"
+DAMAGE: Final = "Check the disk first. Then restore a backup on a single node, or run `tq cluster rebuild` in a cluster"
 
 
 @attrs.frozen
@@ -49,7 +49,7 @@ def look(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
     yield from _certificates(config, clock)
     folder = config.node.data_dir
     if not os.path.isdir(folder):
-        yield Finding("disk", f"{folder} does not exist yet: the first start creates it")
+        yield Finding("disk", f"{folder} does not exist yet. The broker creates it on its first start")
         return
     disk = RealDisk(folder, may_be_remote=True)
     yield from _owner(disk, config)
@@ -71,15 +71,15 @@ def look(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
 def _descriptors(config: Config) -> Finding:
     descriptors, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
     if descriptors == resource.RLIM_INFINITY:
-        return Finding("descriptors", "no limit")
+        return Finding("descriptors", "there is no open file limit")
     try:
         found = shares(descriptors, wanted, max(0, len(config.cluster.peers) - 1)).clients
     except ConfigError as error:
         return Finding("descriptors", error.message, is_wrong=True)
-    text = f"{descriptors} open files allowed, enough for {found} of {wanted} connections"
+    text = f"the open file limit is {descriptors}, which is enough for {found} of the {wanted} configured connections"
     return Finding(
         "descriptors",
-        text if found == wanted else f"{text}: raise ulimit -Hn, or LimitNOFILE= of the service",
+        text if found == wanted else f"{text}. Raise it with `ulimit -Hn`, or with LimitNOFILE= in the systemd unit",
         found < wanted,
     )
 
@@ -92,7 +92,7 @@ def _certificates(config: Config, clock: Clock) -> Iterator[Finding]:
         yield Finding("certificates", warning, is_wrong=True)
     if not warnings:
         left_s = min(certificates.ends_s.values()) - clock.wall_ms() / 1000
-        yield Finding("certificates", f"the first one expires in {left_s / DAY_S:.0f} days")
+        yield Finding("certificates", f"the earliest certificate expiry is in {left_s / DAY_S:.0f} days")
 
 
 # ---- the disk ----------------------------------------------------------------------------------------------
@@ -110,21 +110,25 @@ def _owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
 def _file_system(disk: RealDisk) -> Finding:
     if disk.is_remote:
         text = (
-            f"{disk.file_system} is a network file system: accepted tasks may be lost. Move {disk.root} to a local disk"
+            f"{disk.file_system} is a network file system, so accepted tasks may be lost. Move {disk.root} to a local "
+            "disk"
         )
         return Finding("file system", text, is_wrong=True)
     if disk.file_system == "tmpfs":
-        text = f"{disk.root} is in memory and is lost when the machine restarts: move it to a disk"
+        text = f"{disk.root} is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
         return Finding("file system", text, is_wrong=True)
-    return Finding("file system", disk.file_system or "of unknown type")
+    return Finding("file system", disk.file_system or "unknown type")
 
 
 def _room(disk: RealDisk, config: Config) -> Finding:
     free, least = disk.free_bytes(), config.limits.disk_free_min_bytes
-    text = f"{free / limits.MIB:,.0f} MiB are free"
+    text = f"{free / limits.MIB:,.0f} MiB free"
     if free >= least:
         return Finding("disk", text)
-    text += f", and below {least / limits.MIB:,.0f} MiB no tasks are taken: make room, or run tq purge"
+    text += (
+        f". Submissions are rejected below {least / limits.MIB:,.0f} MiB (limits.disk_free_min_bytes). Free some "
+        "space, or run `tq purge`"
+    )
     return Finding("disk", text, is_wrong=True)
 
 
@@ -145,14 +149,15 @@ def _syncs(disk: RealDisk, config: Config, clock: Clock) -> Finding:
             file.close()
             disk.remove(SYNC_FILE)
     except OSError as error:
-        return Finding("syncs", f"{disk.root} cannot be written: {error.strerror}", is_wrong=True)
+        return Finding("syncs", f"cannot write to {disk.root}: {error.strerror}", is_wrong=True)
     took_ms.sort()
     slow_ms, election_ms = took_ms[-2], ELECTION_MS[config.cluster.profile][0]
-    text = f"{took_ms[SYNCS // 2]:.1f} ms each, the slow ones {slow_ms:.0f} ms"
+    text = f"disk syncs take {took_ms[SYNCS // 2]:.1f} ms (median) and {slow_ms:.0f} ms (p99)"
     if slow_ms * 10 <= election_ms:
         return Finding("syncs", text)
     text += (
-        f", which is too slow for elections of {election_ms} ms: use a faster disk, and check what else writes to it"
+        f", which is too slow for the election timeout of {election_ms} ms. Use a faster disk, or check what else is "
+        "writing to this one"
     )
     return Finding("syncs", text, is_wrong=True)
 
@@ -184,28 +189,29 @@ def _log(disk: RealDisk, *, is_whole: bool) -> Finding:
         try:
             scan = scan_segment(file)
             size += scan.end
-            last = f"; the last entry is {scan.last_index} of term {scan.last_term}"
+            last = f". The last entry is {scan.last_index} in term {scan.last_term}"
             is_torn = scan.end < scan.size and (
                 not is_last or (is_whole and scan.last_index < synced_behind(file, scan))
             )
         except BadHeader:
             is_torn = True
         except OSError as error:
-            return Finding("log", f"{path} cannot be read ({error.strerror}): {DAMAGE}", is_wrong=True)
+            return Finding("log", f"cannot read {path}: {error.strerror}. {DAMAGE}", is_wrong=True)
         finally:
             file.close()
         if is_torn:
-            return Finding("log", f"{path} is damaged: {DAMAGE}", is_wrong=True)
-    return Finding("log", f"{size / limits.MIB:,.0f} MiB, and all checksums match{last}")
+            return Finding("log", f"{path} is corrupt. {DAMAGE}", is_wrong=True)
+    return Finding("log", f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match{last}")
 
 
 def _store(disk: RealDisk, *, is_free: bool) -> Finding:
     if not is_free:
         return Finding(
             "store",
-            "not checked, because a broker is using it: stop the broker first, or run tq backup and check the backup",
+            "not checked, because a broker is using the store. Stop the broker first, or run `tq backup` and check "
+            "the backup",
         )
     problem = structure_problem(disk.real_path(STORE_DIRECTORY))
     if problem is not None:
-        return Finding("store", f"{disk.root}/{STORE_DIRECTORY} is damaged ({problem}): {DAMAGE}", is_wrong=True)
-    return Finding("store", "its structure is intact")
+        return Finding("store", f"{disk.root}/{STORE_DIRECTORY} is corrupt ({problem}). {DAMAGE}", is_wrong=True)
+    return Finding("store", "the store's structure is intact")

@@ -92,11 +92,15 @@ def begin_anew(config: Config) -> None:
         record = identities.peek(disk)
         _, aside = rebuild.begin(disk, RealRandom(), config.node.id, None if record is None else record.cluster_id)
     except OSError as error:
-        raise StorageFailed(f'node.data_dir = "{config.node.data_dir}": {error.strerror or error}') from error
+        raise StorageFailed(
+            f'cannot move the old files in node.data_dir = "{config.node.data_dir}" aside: {error.strerror or error}'
+        ) from error
     finally:
         disk.unlock()
     structlog.get_logger("tq.broker").warning(
-        "was removed from the cluster: put its old files aside, and begins anew", node=config.node.id, files=aside
+        "this node was removed from the cluster. It moved its old files aside and is restarting as a new node",
+        node=config.node.id,
+        files=aside,
     )
 
 
@@ -110,7 +114,7 @@ async def serve(config: Config) -> bool:
     clock, random = RealClock(), RealRandom()
     config = addresses.settled(config)
     for doubt in doubts(config):
-        structlog.get_logger("tq.broker").warning("a setting cannot do what it says", why=doubt, node=config.node.id)
+        structlog.get_logger("tq.broker").warning("configuration problem", reason=doubt, node=config.node.id)
     tls = addresses.client_tls(config)
     with ExitStack() as stack:
         disk = open_disk(config.node.data_dir, may_be_remote=config.storage.remote_disk == "allow")
@@ -239,7 +243,7 @@ class Process:
         while True:
             await trio.sleep(REPORT_S)
             if not self.identity.waits_to_be_added and (reason := obstacle()) not in (None, logged):
-                self._log.warning("accepts no tasks", reason=reason)
+                self._log.warning("this node cannot accept tasks", reason=reason)
                 logged = reason
 
     async def _wait(self, peers: Peers, until: Wait, obstacle: Callable[[], str | None]) -> None:
@@ -285,8 +289,9 @@ class Process:
             others = [id for id in node.voting.members if id != config.node.id]
             if self.peers is None and others:
                 raise ConfigError(
-                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with {listed(others)}: list them there, "
-                    "and this node, and give it their cluster.secret_file"
+                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with {listed(others)}. List "
+                    "all members in cluster.peers, including this node, and set cluster.secret_file to the cluster's "
+                    "secret"
                 )
             if self.peers is not None:
                 roster = Roster(config, node)
@@ -311,12 +316,12 @@ class Process:
             stack.callback(broker.replica.backups.close)
             _freeze_garbage()
             self._log.info(
-                "starts",
+                "broker started",
                 version=VERSION,
                 listen=config.node.listen,
                 connections_max=self.room.most,
                 metrics=config.node.metrics_listen,
-                page=self.page.state,
+                web_ui=self.page.state,
                 data=config.node.data_dir,
                 applied=broker.applied_index,
             )
@@ -324,12 +329,12 @@ class Process:
                 self._log.warning(addresses.OVERHEARD)
             if self.disk.file_system == "tmpfs":
                 self._log.warning(
-                    "the data directory is in memory: everything is lost when the machine restarts; move it to a disk"
+                    "the data directory is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
                 )
             if self.disk.is_remote:
                 self._log.warning(
-                    "the data directory is on a network file system: accepted tasks may be lost; move it to a local "
-                    "disk",
+                    "the data directory is on a network file system, so accepted tasks may be lost. Move it to a "
+                    "local disk",
                     type=self.disk.file_system,
                 )
             stack.callback(self._forget_broker)
@@ -343,11 +348,11 @@ class Process:
                 nursery.start_soon(_accept, accepting, broker, self.clients, nursery, self.room, self.tls)
                 await _either(self.stopping.wait, partial(self._until_conflict, node, exists=True))
                 accepting.cancel()
-                self._log.info("stops", connections=len(broker.connections))
+                self._log.info("broker stopping", connections=len(broker.connections))
                 await _stop(broker, lambda: self.is_hurried)
                 nursery.cancel_scope.cancel()
             broker.replica.checkpoint()
-            self._log.info("stopped", applied=broker.applied_index)
+            self._log.info("broker stopped", applied=broker.applied_index)
         return False
 
     def _forget_broker(self) -> None:
@@ -388,10 +393,10 @@ def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
         disk.lock()
     except BlockingIOError as error:
         raise ConfigError(
-            f'node.data_dir = "{data_dir}" is in use: another broker runs on it; stop it, or use another folder'
+            f'node.data_dir = "{data_dir}" is in use by another broker. Stop that broker, or use another directory'
         ) from error
     except OSError as error:
-        raise StorageFailed(f'node.data_dir = "{data_dir}" cannot be used: {error.strerror}') from error
+        raise StorageFailed(f'cannot use node.data_dir = "{data_dir}": {error.strerror}') from error
     return disk
 
 
@@ -469,7 +474,7 @@ async def _either(first: Wait, second: Wait) -> None:
 
 async def _stop(broker: Broker, is_hurried: Callable[[], bool]) -> None:
     """Another leads, and nothing is in flight any more; but not longer than an election and GRACEFUL_STOP_MS."""
-    if broker.leadership.hand_over.begin("it stops"):
+    if broker.leadership.hand_over.begin("this broker is stopping"):
         with trio.move_on_after(ELECTION_MS[broker.config.cluster.profile][1] / 1000):
             # Clients are told whom to ask then. If all others go as well, nobody is waited for.
             while (

@@ -23,14 +23,14 @@ class AdminFile:
         for file in filter(
             is_open_to_all, filter(None, (self._file, secret))
         ):  # on a mount where nobody can change that
-            self._log.warning("every user on this machine can read a cluster secret", file=file)
+            self._log.warning("secret file is readable by every user on this machine", file=file)
 
     def keys(self) -> Sequence[ApiKey]:
         """None while it cannot be read: then nobody comes in by it."""
         try:
             return read(self._file)
         except ConfigError as error:
-            self._log.error("nobody can log in with the key in this file", error=error.message)
+            self._log.error("admin key file is unusable, so its keys are rejected", error=error.message)
             return ()
 
 
@@ -42,4 +42,4 @@ def read(file: str) -> Sequence[ApiKey]:
     try:
         return parse_file(user_files.text_of(data))
     except (InvalidRequest, ValueError) as error:
-        raise ConfigError(f'auth.admin_key_file = "{file}": {error}') from error
+        raise ConfigError(f'cannot use auth.admin_key_file = "{file}": {error}') from error

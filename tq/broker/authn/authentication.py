@@ -36,8 +36,8 @@ from tq.protocol import messages as m
 from tq.protocol.peer import FINGERPRINT, fingerprint
 from tq.statemachine.access.keyring import Key, Keyring
 
-ASKS_FOR_KEY: Final = "this cluster requires an API key: set api_key=, TQ_API_KEY or TQ_API_KEY_FILE in the client"
-LOGIN_ENDED: Final = "this login has ended: sign in again"
+ASKS_FOR_KEY: Final = "this cluster requires an API key. Set `api_key=`, TQ_API_KEY or TQ_API_KEY_FILE in the client"
+LOGIN_ENDED: Final = "this login has expired or is no longer valid. Sign in again"
 AdminKeys = Callable[[], Sequence[ApiKey]]
 """Those that ``auth.admin_key_file`` has now."""
 
@@ -168,7 +168,7 @@ class Authentication:
         elif not is_caught_up:
             self._catching_up.ask(caught_up)
         else:
-            refusal = Unauthenticated(f"wrong name or secret for {key.name!r}")
+            refusal = Unauthenticated(f"authentication failed for {key.name!r}: the name or the password is wrong")
             self.note_refusal(asker, refusal)
             asker.send_error(rid, refusal)
 
@@ -216,7 +216,7 @@ class Authentication:
         self._refused += 1
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._log_ms:
-            self._log.warning("refused a client", peer=asker.peer, why=error.message, refused=self._refused)
+            self._log.warning("client rejected", peer=asker.peer, reason=error.message, rejected=self._refused)
             self._refused, self._log_ms = 0, now_ms + LOG_MS
 
     def _of(self, key: ApiKey | Login) -> Principal | None:
@@ -260,7 +260,11 @@ class Authentication:
             admin_keys = self._admin_keys()
             for asker, key in list(self._shown.items()):
                 if not is_admin(key, admin_keys):
-                    asker.end(Unauthenticated(f"key {key.id} has been removed from auth.admin_key_file"))
+                    asker.end(
+                        Unauthenticated(
+                            f"API key {key.id} was removed from auth.admin_key_file. Connect with another key"
+                        )
+                    )
 
     def keys_changed(self, keys: Sequence[str]) -> None:
         """Part with those whose key, or the secret that they have shown, is good no more."""
@@ -268,7 +272,12 @@ class Authentication:
             for asker in list(self._askers.get(id, ())):
                 principal = asker.principal
                 if not self._is_good(id, principal.secret):
-                    asker.end(Unauthenticated(f"key {id} ({principal.name}) of this connection is no longer valid"))
+                    asker.end(
+                        Unauthenticated(
+                            f"API key {id} ({principal.name}) is no longer valid: it expired, or was revoked or "
+                            "rotated. Connect with a current key"
+                        )
+                    )
 
     def _is_good(self, id: str, secret: bytes) -> bool:
         known = self._keyring.keys.get(id)
@@ -315,7 +324,10 @@ class Authentication:
 
 
 def _unsure(key: str, error: TqError) -> BrokerUnavailable:
-    why = f"this node does not know key {key} yet, and cannot ask the leader about it now: {error.message}"
+    why = (
+        f"cannot validate API key {key}: this node has no matching key and cannot check with the leader now "
+        f"({error.message})"
+    )
     return BrokerUnavailable(why, retry_after=error.retry_after)
 
 
@@ -360,7 +372,10 @@ def _refusal(key: ApiKey, known: Key | None) -> Unauthenticated:
     """Only who has its secret learns anything of a key."""
     if known is None or not _has_secret(key, known):
         return Unauthenticated(
-            f"key {key.id} is not valid here: it was rotated, belongs to another cluster, or was never created (tq "
-            "keys create)"
+            f"API key {key.id} is not valid for this cluster: it was rotated, belongs to another cluster, or was "
+            "never created. Create a key with `tq keys create`"
         )
-    return Unauthenticated(f"key {key.id} ({known.name}) {'was revoked' if known.is_revoked else 'has expired'}")
+    return Unauthenticated(
+        f"API key {key.id} ({known.name}) {'was revoked' if known.is_revoked else 'has expired'}. Create a new key "
+        "with `tq keys create`"
+    )

@@ -37,7 +37,7 @@ class KeyWatch:
         warnings = tuple(self.warnings())
         for warning in warnings:
             if warning not in self._logged:
-                self._log.warning("keys need a look", why=warning)
+                self._log.warning("API key settings need attention", reason=warning)
         self._logged = warnings
 
     def ending(self) -> list[Key]:
@@ -55,11 +55,13 @@ class KeyWatch:
         """In words, for status and log."""
         found = []
         if self._is_open:
-            found.append("auth.required is false: every machine that can reach this broker has full access")
+            found.append(
+                "auth.required is false, so every machine that can reach this broker has full access without an API key"
+            )
         ending = sorted([key.name for key in self.ending()])
         if ending:
             names = ", ".join(ending[:NAMES_SHOWN]) + (", ..." if len(ending) > NAMES_SHOWN else "")
-            found.append(f"{ENDING}{names}; replace them, or their clients will be refused")
+            found.append(f"{ENDING}{names}. Replace these API keys before then, or their clients will be rejected")
         return found
 
     def numbers(self) -> dict[str, int]:

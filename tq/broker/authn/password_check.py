@@ -49,7 +49,7 @@ class PasswordCheck:
         if hmac.compare_digest(self._right.get(hash_, b""), self._fingerprint(secret)):
             done(True)
         elif len(self._waiting) >= WAITING_MAX:
-            done(BrokerUnavailable("too many logins are waiting to be checked; try again in a moment", retry_after=1))
+            done(_overloaded())
         else:
             self._waiting.append((secret, hash_, done, self._clock.monotonic_ms()))
 
@@ -65,9 +65,7 @@ class PasswordCheck:
                 self._rest_until_ms = now_ms + REST_TIMES * (now_ms - began_ms)
             done(self._was_right)
         while self._waiting and now_ms - self._waiting[0][3] >= LATE_MS:
-            self._waiting.popleft()[2](
-                BrokerUnavailable("too many logins are waiting to be checked; try again in a moment", retry_after=1)
-            )
+            self._waiting.popleft()[2](_overloaded())
         if self._present is None and self._waiting and now_ms >= self._rest_until_ms:
             secret, hash_, done, _came_ms = self._waiting.popleft()
             self._present = (secret, hash_, done, now_ms)
@@ -82,3 +80,7 @@ class PasswordCheck:
 
     def _fingerprint(self, secret: str) -> bytes:
         return hmac.digest(self._salt, secret.encode(), "sha256")
+
+
+def _overloaded() -> BrokerUnavailable:
+    return BrokerUnavailable("too many logins are waiting for a password check. Try again in a moment", retry_after=1)

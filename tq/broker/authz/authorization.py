@@ -42,12 +42,17 @@ class Authorization:
             needed |= Permission.OPERATE
         if needed and not principal.permissions & needed:
             if principal is NOBODY:
-                raise Unauthenticated("this cluster requires an API key, and the client has not sent a valid one")
+                raise Unauthenticated(
+                    "this cluster requires an API key, and the client did not send a valid one. Set `api_key=`, "
+                    "TQ_API_KEY or TQ_API_KEY_FILE in the client"
+                )
             raise _denied(principal, right, needed)
         if not principal.queues.are_all and not is_own:
             check_queues(asker, right.queues(message))
         if principal.key in self.ending:
-            raise BrokerUnavailable("this key is being revoked; nothing was done", retry_after=0.1)
+            raise BrokerUnavailable(
+                "the request was rejected because its API key is being revoked. Nothing was changed", retry_after=0.1
+            )
         if principal.key is None:
             return
         if needed is Permission.WORK:
@@ -76,7 +81,8 @@ def _denied(principal: Principal, right: Right, needed: Permission) -> Permissio
     wanted = " or ".join(names_of(needed))
     has = ", ".join(names_of(principal.permissions))
     return PermissionDenied(
-        f"{right.action} needs the permission {wanted}, but key {principal.key} ({principal.name}) only has {has}",
+        f"{right.action} requires the {wanted} permission, but API key {principal.key} ({principal.name}) has only: "
+        f"{has}. Use a key with that permission",
         detail={"needed": names_of(needed)},
     )
 
@@ -109,7 +115,8 @@ class Rates:
         if bucket.left <= 0:
             wait_s = (1 - bucket.left) / rate
             raise RateLimited(
-                f"this key is limited to {rate} tasks and other requests per second at each node; send more slowly",
+                f"rate limit exceeded: this API key allows {rate} tasks and other requests per second on each node. "
+                "Send requests more slowly, or use a key with a higher rate",
                 retry_after=wait_s,
             )
         bucket.left -= count

@@ -30,8 +30,8 @@ _OTHERS: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?
 def unseen(principal: Principal, queues: Sequence[str]) -> PermissionDenied:
     """The same, whether there is such a queue or not."""
     return PermissionDenied(
-        f"key {principal.key} ({principal.name}) may only use the queues {', '.join(principal.queues.patterns)}, not "
-        f"{', '.join(queues)}",
+        f"API key {principal.key} ({principal.name}) cannot access {', '.join(queues)}: it is restricted to the "
+        f"queues {', '.join(principal.queues.patterns)}",
         detail={"queues": list(queues)},
     )
 
@@ -120,7 +120,10 @@ def held_elsewhere(txn: ReadTxn, leases: Leases, asker: Asker, items: Sequence[S
     if key is not None:
         for place, (id, fence, *_) in enumerate(items):
             if place not in hidden and leases.key_of(id, fence) not in (None, key):
-                raise PermissionDenied(f"the task with fence {fence} is held by a worker that uses another key")
+                raise PermissionDenied(
+                    f"cannot update the task with fencing token {fence}: it is leased to a worker that uses another "
+                    "API key"
+                )
     return dict.fromkeys(hidden, _STALE)
 
 
@@ -135,7 +138,9 @@ def check_new(asker: Asker, id: bytes, promise: task_spec.Spec | None = None) ->
         return
     key = None if promise is None else dict(promise.headers).get(KEY_HEADER)
     if promise is None or key is None or id != task_spec.promise_id(promise.queue, promise.type, key):
-        raise InvalidRequest.of("id", id.hex(), "must not begin as those of promises with a key: choose another one")
+        raise InvalidRequest.of(
+            "id", id.hex(), "must not start with the prefix that is reserved for promises with a key. Choose another ID"
+        )
 
 
 def check_groups(txn: ReadTxn, asker: Asker, groups: Sequence[Sequence[Any]]) -> None:

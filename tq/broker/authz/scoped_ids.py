@@ -25,7 +25,9 @@ from tq.store.txn import ReadTxn
 
 
 def taken() -> Conflict:
-    return Conflict("this id or key is already used by another task")
+    return Conflict(
+        "this task ID, idempotency key or unique key is already used by another task. Choose a different one"
+    )
 
 
 def is_taken(txn: ReadTxn, asker: Asker, id: bytes) -> bool:

@@ -55,7 +55,7 @@ class Moving:
         """Raises ProtocolError."""
         entry = entry_of(peer, message)
         if self._roster.hear(entry):
-            self._context.log.warning("a node listens elsewhere", peer=peer, address=entry.peer)
+            self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 
     def run_once(self) -> None:
         """Now and then."""
@@ -69,7 +69,7 @@ class Moving:
             with suppress(TqError):  # another change is under way
                 where = {entry.id: (entry.peer, entry.client) for entry in self._roster.nodes}
                 _, index = context.node.move_members(where)
-                context.log.warning("writes down where the nodes listen", index=index)
+                context.log.warning("recording node addresses in the Raft log", index=index)
                 context.wake()
 
     @property
@@ -91,7 +91,9 @@ class Moving:
                 noted = UNKNOWN if is_new else self._own
                 checksummed_file.replace(disk, FILE_NAME, noted)
         except OSError as error:
-            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f'cannot access the file "{FILE_NAME}" in the data directory: {error.strerror or error}'
+            ) from error
         return noted
 
 
@@ -102,5 +104,5 @@ def entry_of(peer: str, message: bytes) -> PeerEntry:
             case {"listens": [str(address), str(client), *_]}:
                 return PeerEntry(peer, address, client)
     except ValueError as error:
-        raise ProtocolError(f"{peer} says where it listens: {error}") from error
-    raise ProtocolError(f"{peer} does not say where it listens")
+        raise ProtocolError(f"node {peer} announced an invalid address: {error}") from error
+    raise ProtocolError(f"node {peer} sent an address notice without an address")

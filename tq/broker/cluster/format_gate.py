@@ -99,21 +99,23 @@ class Formats:
         old = [peer for peer in others if self._newest.get(peer, format_) < format_]
         if old:
             return Unsupported(
-                f"this needs a newer version of tq on all nodes of the cluster; nothing was done: upgrade {listed(old)} first",
+                f"this feature requires a newer tq version on every node. Nothing was changed. Upgrade {listed(old)} "
+                "first",
                 detail={"nodes": old},
             )
         unknown = [peer for peer in others if peer not in self._newest]
         away = [peer for peer in unknown if peer not in self._reachable]
         if away:
             return Unsupported(
-                "this feature is used for the first time, so all nodes must be running to confirm that their "
-                f"version supports it; nothing was done: start {listed(away)}, which cannot be reached",
+                "the first use of this feature requires every node to confirm that its tq version supports it, but "
+                f"{listed(away)} cannot be reached. Nothing was changed. Start {listed(away)}, then try again",
                 detail={"nodes": away},
             )
         if unknown:
             self._question()
             return BrokerUnavailable(
-                f"{listed(unknown)} has not reported its version yet; nothing was done, try again in a moment",
+                f"this node is still waiting for the tq version of {listed(unknown)}. Nothing was changed. Try again "
+                "in a moment",
                 retry_after=0.1,
             )
         return None

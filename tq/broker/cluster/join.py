@@ -62,8 +62,8 @@ class Newcomer:
                 try:
                     return cls(PeerEntry(id, peer, client), incarnation, version, is_eager)
                 except ValueError as error:
-                    raise ProtocolError(f"a node that waits to be added: {error}") from error
-        raise ProtocolError("a node that waits to be added does not say who it is, and where it listens")
+                    raise ProtocolError(f"a join request has an invalid node ID or address: {error}") from error
+        raise ProtocolError("a join request is malformed: it lacks the node's identity or addresses")
 
 
 @attrs.frozen
@@ -94,8 +94,10 @@ class Place:
                 try:
                     return cls(cluster_id, voter_lists.unpack(voters), index)
                 except ValueError as error:
-                    raise ProtocolError(f"a leader says who belongs to its cluster: {error}") from error
-        raise ProtocolError("a leader does not say to which cluster it belongs")
+                    raise ProtocolError(
+                        f"the leader's response to a join request has an invalid member list: {error}"
+                    ) from error
+        raise ProtocolError("the leader's response to a join request has no valid cluster ID")
 
 
 class Applicant:

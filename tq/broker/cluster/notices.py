@@ -38,5 +38,5 @@ def decode(message: bytes) -> Any:
     try:
         _answer, _number, fields = cbor.loads(message)
     except (TypeError, ValueError) as error:
-        raise ProtocolError(f"what a node says without being asked cannot be read: {error}") from error
+        raise ProtocolError(f"cannot decode a notice from another node: {error}") from error
     return fields

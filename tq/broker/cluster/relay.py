@@ -129,7 +129,7 @@ class Relay:
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
         who = [] if out.is_named and asker.principal is ANYBODY else self._who(leader, asker)
         if not self._send(leader, cbor.dumps([REQUEST, out.id, encode(message), *who])):
-            raise NotLeader("this node cannot reach the leader; nothing was done", retry_after=0.1)
+            raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)
         out.is_named = True
         out.in_flight.add(rid)
         if isinstance(message, m.ClaimTask | m.Hear) and message.wait_ms:
@@ -178,7 +178,7 @@ class Relay:
                 if out is not None and out.leader == peer:
                     self._lose(out, "the leader closed the connection during the request")
             case other:
-                raise InternalError(f"{peer} relays {str(other)[:80]!r}")
+                raise InternalError(f"node {peer} sent an unrecognized relay message: {str(other)[:80]!r}")
         return None
 
     @property
@@ -210,7 +210,8 @@ class Relay:
         if asker.principal is ANYBODY or (can_name is False and asker.principal is FILE_ADMIN):
             return []
         raise BrokerUnavailable(
-            f"{leader} leads, and has not yet confirmed that its version supports keys; nothing was done",
+            f"cannot forward the request: the leader, {leader}, has not confirmed yet that its tq version supports "
+            "API keys. Nothing was changed",
             retry_after=0.1,
         )
 
@@ -232,7 +233,8 @@ class Relay:
         self._forget(out)
         self._send_end(out.leader, CLOSED, out.id)
         error = BrokerUnavailable(
-            f"whether this was done is unknown: {why}; send it again with the same ids", retry_after=0
+            f"the outcome of the request is unknown: {why}. It is safe to send it again with the same IDs",
+            retry_after=0,
         )
         for rid in sorted(out.in_flight):
             out.asker.send_error(rid, error)

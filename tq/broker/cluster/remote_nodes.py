@@ -60,12 +60,13 @@ class OtherNodes:
     def _clock_changed(self, before: ClockState) -> None:
         watch = self.clock_watch
         if watch.state is ClockState.OK:
-            self._log.info("the clock is right again", offset_ms=watch.offset_ms)
+            self._log.info("clock is back in sync with the other nodes", offset_ms=watch.offset_ms)
         else:
             self._log.warning(
-                "the clock is wrong, set it (chronyc makestep, or the like)"
+                "clock skew is too large for this node to be the leader. Synchronize its clock, for example with "
+                "`chronyc makestep`"
                 if watch.state is ClockState.FAR
-                else "the clock differs from those of the others",
+                else "clock differs from the other nodes' clocks",
                 offset_ms=watch.offset_ms,
                 before=before.value,
             )

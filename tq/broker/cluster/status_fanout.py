@@ -86,7 +86,7 @@ class Gather:
             case [int(kind), int(number), dict(answer)] if kind == ANSWER_RECENT:
                 self._answered(peer, number, answer, _nothing)
             case other:
-                raise InternalError(f"{peer} tells {str(other)[:80]!r}")
+                raise InternalError(f"node {peer} sent an unrecognized status message: {str(other)[:80]!r}")
 
     def _answered(self, peer: str, number: int, status: Status, on_report: Callable[[str, Status], None]) -> None:
         question = self._questions.get(number)

@@ -31,7 +31,7 @@ class ThreadWork:
         self._future: Future[None] | None = None
 
     def start(self, job: Job) -> None:
-        assert self._future is None, "a job is in flight"
+        assert self._future is None, "another background job is still running"
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, "tq-long-work")
         self._future = self._pool.submit(job)
@@ -56,7 +56,7 @@ class InlineWork:
         self._job: Job | None = None
 
     def start(self, job: Job) -> None:
-        assert self._job is None, "a job is in flight"
+        assert self._job is None, "another background job is still running"
         self._job = job
 
     def take(self) -> bool:

@@ -52,7 +52,10 @@ class SlicedAnswers:
         askers = [other for other, _pieces in self._works if other is not None]
         if len(askers) > ANSWERS_MAX or askers.count(asker) > ASKER_ANSWERS_MAX:
             self._works.pop()
-            asker.send_error(rid, Backpressure("too many long answers are under way; try again later", retry_after=1))
+            asker.send_error(
+                rid,
+                Backpressure("this node is already computing too many large responses. Try again later", retry_after=1),
+            )
 
     def send(self, asker: Asker, rid: int, make: Callable[[], tuple[Message, int]]) -> None:
         """Answer with a message that may be large. make: returns its size, too, and may be called again."""
@@ -165,7 +168,13 @@ class Unread:
             return True
         for asker, (_left, since_ms) in list(self._readers.items()):
             if now_ms - since_ms >= IDLE_MS:
-                asker.end(Backpressure("closed because others wait and nothing is read here", retry_after=1))
+                asker.end(
+                    Backpressure(
+                        "the broker closed this connection because the client stopped reading a large response while "
+                        "other clients were waiting",
+                        retry_after=1,
+                    )
+                )
         return False
 
 

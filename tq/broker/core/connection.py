@@ -132,7 +132,8 @@ class Connection:
         size = sum(map(len, items)) + _LIST_HEAD_BYTES
         if size > limits.FRAME_BYTES_MAX - REPLY_BYTES:
             raise PayloadTooLarge(
-                f"the answer would have more than {size:,} bytes, and a message may have {limits.FRAME_BYTES_MAX:,}",
+                f"the response is too large: it needs more than {size:,} bytes, and a message is limited to "
+                f"{limits.FRAME_BYTES_MAX:,} bytes. Request fewer items",
                 detail={"field": "frame", "value": size, "bound": limits.FRAME_BYTES_MAX},
             )
         if not self.is_closed and (data := self.protocol.send(reply)):

@@ -28,8 +28,8 @@ def bounded_bytes(field: str, size: int, what: str) -> None:
     """``what`` all together may weigh in one request. Raises PayloadTooLarge."""
     if size > limits.BATCH_BYTES_MAX:
         raise PayloadTooLarge(
-            f"{what} in one request have {size} bytes: at most {limits.BATCH_BYTES_MAX} are allowed; send fewer at a "
-            "time",
+            f"the {what} in this request total {size:,} bytes, but the limit is {limits.BATCH_BYTES_MAX:,} bytes per "
+            "request. Send fewer at a time",
             detail={"field": field, "value": size, "bound": limits.BATCH_BYTES_MAX},
         )
 
@@ -41,8 +41,8 @@ def bounded_values(field: str, specs: Sequence[bytes], size: int) -> None:
             check_values(specs, VALUES_MAX)
         except ValueError as error:
             raise PayloadTooLarge(
-                f"{field}: the tasks of one request have more than {VALUES_MAX:,} tags, headers and other values: send "
-                "fewer at a time",
+                f"the tasks in this request contain more than {VALUES_MAX:,} tags, headers and other values. Send "
+                "fewer tasks at a time",
                 detail={"field": field, "bound": VALUES_MAX},
             ) from error
 

@@ -25,18 +25,18 @@ RETRY_S: Final = 0.1
 class Leader(enum.Enum):
     """Who leads, as this node sees it."""
 
-    HERE = "this node, and it serves"
-    SOON = "this node, and it will have applied in a moment what was decided before"
-    THERE = "another node"
-    AWAY = "nobody, or nobody who can be reached: for less than HOLD_MS"
-    LOST = "nobody, for longer"
+    HERE = "this node is the leader and is serving"
+    SOON = "this node is the leader but is still applying earlier entries"
+    THERE = "another node is the leader"
+    AWAY = "no leader has been reachable for less than HOLD_MS"
+    LOST = "there has been no leader for at least HOLD_MS"
 
 
 class Route(enum.Enum):
-    ANSWER = "answer it here"
-    HOLD = "keep it until that has changed"
-    RELAY = "have the leader answer it"
-    REFUSE = "say that this node does not lead, and who does"
+    ANSWER = "handle the request on this node"
+    HOLD = "hold the request until a leader is available"
+    RELAY = "forward the request to the leader"
+    REFUSE = "reject the request with a leader hint"
 
 
 def route(leader: Leader, *, needs_leader: bool, is_relayed: bool) -> Route:
@@ -133,29 +133,35 @@ class Routing:
         """Why this node neither answers what needs a leader nor knows who does, or who does."""
         if self.is_removed:
             return NotLeader(
-                f"{self._me} was removed from the cluster and serves no requests; nothing was done. Use the address of "
-                "a current member, and stop this broker",
+                f"{self._me} was removed from the cluster and no longer serves requests. Nothing was changed. Connect "
+                "to a current member, and stop this broker",
                 retry_after=RETRY_S,
                 leader=self.leader_address,
             )
         elsewhere = self.leader_elsewhere
         if elsewhere is not None:
-            return NotLeader("this node does not lead the cluster", retry_after=RETRY_S, leader=elsewhere)
+            return NotLeader(
+                f"this node is not the leader. The leader is at {elsewhere}", retry_after=RETRY_S, leader=elsewhere
+            )
         voters = self._node.voting.voters
         missing = [voter for voter in voters if voter != self._me and voter not in self.reachable]
         if 2 * len(missing) >= len(voters) > 1:
             text = (
-                f"the cluster has no majority: {self._me} cannot reach {' and '.join(missing)}, of {len(voters)} nodes, "
-                "so it accepts nothing; nothing was done. Start the others: tq cluster-status shows them"
+                f"the cluster has no quorum (a majority of its {len(voters)} voters): {self._me} cannot reach "
+                f"{' and '.join(missing)}. Nothing was changed. Start the unavailable nodes, which `tq "
+                "cluster-status` lists"
             )
             return NotLeader(text, retry_after=RETRY_S)
-        return NotLeader("the cluster has no leader now; nothing was done", retry_after=RETRY_S)
+        return NotLeader(
+            "the cluster has no leader at the moment. Nothing was changed. Try again after the election",
+            retry_after=RETRY_S,
+        )
 
     @property
     def leader_id(self) -> str:
         """Raises AssertionError: nobody leads."""
         leader = self._node.leader_id
-        assert leader is not None, "nobody leads"
+        assert leader is not None, "the leader is unknown"
         return leader
 
     @property

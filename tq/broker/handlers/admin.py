@@ -147,7 +147,7 @@ class OperatorRequests:
         if change == "transfer":
             names = [given.get("from"), given.get("to")]
             if not all(name is None or isinstance(name, str) for name in names):
-                raise InvalidRequest.of("arguments", given, '{"from": a node or nil, "to": a node or nil}')
+                raise InvalidRequest.of("arguments", given, '"from" and "to" must each be a node ID or null')
 
             def transfer(done: Decided) -> None:
                 done(self._leadership.hand_over.ask(*names))
@@ -175,7 +175,7 @@ class OperatorRequests:
             else:
                 self._audit(asker, f"cluster.{change}", {"node": _short(node)}, begin, respond)
         else:
-            raise Unsupported(f'this broker does not know the change "{change[:80]}" for a cluster')
+            raise Unsupported(f'this broker does not support the cluster operation "{change[:80]}"')
 
     def _audit(
         self, asker: Asker, what: str, facts: dict[str, Any], begin: Callable[[Decided], None], respond: Decided

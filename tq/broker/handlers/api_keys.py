@@ -38,7 +38,7 @@ class KeyRequests:
             self._list(asker, message.rid, is_empty=change == "index")
             return
         if change not in _COMMANDS:
-            raise Unsupported(f'this broker does not know the change "{change[:80]}" for keys')
+            raise Unsupported(f'this broker does not support the API key operation "{change[:80]}"')
         given = dict(message.arguments)
         if isinstance(given.get("key"), str):
             given["key"] = self._meant(given["key"])
@@ -79,10 +79,12 @@ class KeyRequests:
     def audit(self, asker: Asker, message: m.Audit) -> None:
         given = message.filter
         if not given.keys() <= {"by", "what", "since_ms"}:
-            raise InvalidRequest.of("filter", sorted(given), "has by, what and since_ms")
+            raise InvalidRequest.of("filter", sorted(given), "must contain only by, what and since_ms")
         by, what, since_ms = given.get("by"), given.get("what", ""), given.get("since_ms", 0)
         if not (isinstance(by, str | None) and isinstance(what, str) and isinstance(since_ms, int)):
-            raise InvalidRequest.of("filter", given, "by and what are texts, since_ms is a time in ms")
+            raise InvalidRequest.of(
+                "filter", given, "by and what must be strings, and since_ms must be a time in milliseconds"
+            )
         replica, now_ms = self._replica, self._replica.log_time.now_ms()
         rows, before = audit.rows(replica.txn, now_ms, message.before, audit.Wanted(by, what, since_ms))
         for row in rows:  # an older node may have written down what somebody had pasted
@@ -94,7 +96,7 @@ def _command(change: str, arguments: dict[str, Any], by: str) -> commands.Comman
     """Whoever applies it judges the values."""
     cls, defaults = _COMMANDS[change]
     if not arguments.keys() <= defaults.keys():
-        raise InvalidRequest.of("arguments", sorted(arguments), f"{change} has {', '.join(defaults)}")
+        raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {', '.join(defaults)}")
     values = list((defaults | arguments).values())
     if change == "create":
         values.append(by[: limits.KEY_CHARS_MAX])

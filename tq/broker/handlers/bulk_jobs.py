@@ -64,7 +64,12 @@ class JobRequests:
         def decided(job: Any, index: int = 0) -> None:
             """The same operation again answers as it did the first time, whoever asked then."""
             is_strange = not isinstance(job, TqError) and not _is_seen(asker, job)
-            answer(Conflict(f"the id {command.operation.hex()} is taken by another job") if is_strange else job, index)
+            answer(
+                Conflict(f"ID {command.operation.hex()} is already used by another bulk operation")
+                if is_strange
+                else job,
+                index,
+            )
 
         self._auditing.propose(asker, old if is_old else command, 1, COMMAND_BYTES, decided)
 

@@ -145,7 +145,7 @@ class Dispatch:
         }
         self._leaders = frozenset(leaders)
         self._handlers = leaders | every_nodes
-        assert self._handlers.keys() == RIGHTS.keys(), "each request has an answer, and who may ask it"
+        assert self._handlers.keys() == RIGHTS.keys(), "every request type needs a handler and an authorization rule"
 
     def request(self, asker: Asker, message: m.Message) -> None:
         """Answer ``message``, now or later. Raises nothing that the peer can cause."""
@@ -153,9 +153,11 @@ class Dispatch:
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
         try:
             if handler is None:
-                raise Unsupported(f"{type(message).__name__} is not a request that this broker answers")
+                raise Unsupported(f"this broker does not support {type(message).__name__} requests")
             if self.is_stopping:
-                raise BrokerUnavailable("this broker is stopping; nothing was done", retry_after=0.2)
+                raise BrokerUnavailable(
+                    "this broker is stopping. Nothing was changed. Try another node", retry_after=0.2
+                )
             if self._routing.is_removed and not isinstance(message, m.Hello):
                 raise self._routing.refusal()  # older workers follow a hint only after a successful HELLO
             secret_scan.check(message)

@@ -52,7 +52,7 @@ class KeyValueRequests:
             bounded("ranks", len(message.ranks), len(items), len(items))
             items = [item if rank is None else [*item, rank] for item, rank in zip(items, message.ranks, strict=True)]
         size = sum(len(item[2]) for item in items if isinstance(item[2], bytes))
-        bounded_bytes("items", size, "notes")
+        bounded_bytes("items", size, "values")
         self._propose(
             commands.NotesChange(items),
             len(items),
@@ -88,7 +88,9 @@ class KeyValueRequests:
             self._answer(asker, message)
             return
         if self._count >= limits.WAITS_MAX or self._keys + len(message.keys) > KEYS_MAX:
-            raise Backpressure("this node holds its maximum number of waits; try again later", retry_after=1)
+            raise Backpressure(
+                "this node has reached its limit of concurrent wait requests. Try again later", retry_after=1
+            )
         self._count += 1
         self._keys += len(message.keys)
         reader = Reader(asker, message)

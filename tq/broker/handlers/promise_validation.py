@@ -21,9 +21,9 @@ from tq.store.txn import ReadTxn
 LOOKED_AT_BYTES_MAX: Final = 64 * limits.KIB
 KINDS: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
     "boolean": ((bool,), "true or false"),
-    "integer": ((int, bool), "a whole number"),
+    "integer": ((int, bool), "an integer"),
     "number": ((int, float, bool), "a number"),
-    "string": ((str,), "a text, in quotes"),
+    "string": ((str,), "a string in double quotes"),
     "array": ((list,), "a list"),
     "object": ((dict,), "an object"),
 }

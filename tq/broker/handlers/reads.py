@@ -166,7 +166,10 @@ class Reads:
             try:
                 asker.send_items(m.QueuesReply(rid, look.index, []), found)
             except PayloadTooLarge as error:
-                hint = f"{len(found)} queues do not fit into one answer; /metrics shows them all"
+                hint = (
+                    f"cannot list {len(found)} queues: they do not fit into one response. The /metrics endpoint "
+                    "reports all queues"
+                )
                 raise PayloadTooLarge(hint, detail=error.detail) from error
 
         self._replica.once_applied(

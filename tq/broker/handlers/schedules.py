@@ -49,9 +49,10 @@ class CronRequests:
     def change(self, asker: Asker, message: m.SetCron) -> None:
         change, given, name, rid = message.change, message.arguments, message.name, message.rid
         if change not in ARGUMENTS:
-            raise Unsupported(f'this broker does not know the change "{change}" for a schedule')
+            raise Unsupported(f'this broker does not support the schedule operation "{change}"')
         if not given.keys() <= ARGUMENTS[change] | {"by"}:
-            raise InvalidRequest.of("arguments", sorted(given), f"{change} has {', '.join(sorted(ARGUMENTS[change]))}")
+            allowed = ", ".join(sorted(ARGUMENTS[change] | {"by"}))
+            raise InvalidRequest.of("arguments", sorted(given), f"{change} accepts only {allowed}")
         by = asker.principal.name or str(given.get("by") or asker.peer)
         if self._is_hidden(asker, name):
             raise _taken() if change == "set" else crons.missing(name)
@@ -147,7 +148,7 @@ class CronNames:
 
 
 def _taken() -> Conflict:
-    return Conflict("this name is already used by another schedule")
+    return Conflict("this name is already used by another schedule. Choose a different name")
 
 
 def _command(message: m.SetCron, by: str, asker: Asker) -> tuple[commands.Command, int]:

@@ -213,7 +213,7 @@ class WorkerRequests:
             ):
                 raise refused
         size = sum([len(item[3]) for item in items]) + sum(map(len, undos))
-        bounded_bytes("items", size, "memories")
+        bounded_bytes("items", size, "step records")
         items, strange = self._held(asker, items)
         if not items:
             machine = self._replica.machine

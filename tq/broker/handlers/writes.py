@@ -105,7 +105,7 @@ class Writes:
         if not is_atomic and not asker.principal.queues.are_all:
             refused = {**refused, **scoped_ids.orphans(self._replica.txn, asker, specs, refused)}
         rest = [] if is_atomic else [raw for place, raw in enumerate(specs) if place not in refused]
-        not_done = NotDone("nothing of this batch was done, because another item was refused")
+        not_done = NotDone("this task was not submitted because another item in the same atomic batch was rejected")
         innocent = [int(SubmitOutcome.NOT_DONE), None, None, to_wire(not_done)]
 
         def reply(answers: Any, index: int) -> m.Message:
@@ -151,7 +151,7 @@ class Writes:
     def retry(self, asker: Asker, message: m.RetryTasks) -> None:
         operation, delay_ms = queue_filter.operation_of(asker, message.operation), message.delay_ms
         if message.alone and message.ids is None:
-            raise InvalidRequest.of("alone", True, "goes with ids, not with a filter")
+            raise InvalidRequest.of("alone", True, "can be used only with task IDs, not with a filter")
         by_ids = commands.RetryAlone if message.alone else commands.Retry
         self._choose(asker, message, m.RetryReply, lambda ids: by_ids(operation, ids, delay_ms), JOB_RETRY, delay_ms)
 
@@ -175,8 +175,9 @@ class Writes:
         """Raises DiskFull: what is new is refused."""
         if self._leadership.is_full():
             raise DiskFull(
-                "the disk of the leader, or of a majority of the nodes, is nearly full "
-                "(limits.disk_free_min_bytes): submissions are refused until there is room; workers continue",
+                "cannot accept submissions: free disk space on the leader, or on a majority of the nodes, is below "
+                "limits.disk_free_min_bytes. Workers keep running. Free some space, or delete finished tasks with "
+                "`tq purge`",
                 retry_after=5,
             )
 
@@ -227,7 +228,7 @@ class Writes:
             self._jobs.start(asker, command, lambda job, index: reply(rid, index, None, status(job)), rid)
         else:
             given = "neither" if ids is None else "both"
-            raise InvalidRequest.of("filter", given, "give either ids or a filter, not " + given)
+            raise InvalidRequest.of("filter", given, "pass exactly one of ids and filter")
 
 
 def _refused_item(error: TqError) -> list[Any]:

@@ -80,7 +80,9 @@ class Claims:
         """Answer a claim now, or park it for ``wait_ms``. Raises InvalidRequest: its number is an old one."""
         last_seq = self._last_seq(claim.session)
         if claim.seq < last_seq:
-            raise InvalidRequest.of("seq", claim.seq, f"must not be below {last_seq}, that of the session's last grant")
+            raise InvalidRequest.of(
+                "seq", claim.seq, f"must be at least {last_seq}, the sequence number of the session's last grant"
+            )
         is_repeated = claim.seq == last_seq and bool(self._held_of(claim.session, last_seq))
         if claim.seq == last_seq and not is_repeated:
             queues, wait_ms = (), min(wait_ms, USED_WAIT_MS)

@@ -198,8 +198,8 @@ class DiskWatch:
 
 def _no_room(size: int, bound: int) -> DiskFull:
     return DiskFull(
-        f"a disk in the cluster is nearly full: this request has {size} bytes, and only requests of up to {bound} "
-        "are accepted now. Free some space; cancel and purge still work",
+        f"a disk in the cluster is nearly full: this request has {size:,} bytes, but only requests of up to {bound:,} "
+        "bytes are accepted now. Free some disk space. You can still cancel and purge tasks",
         retry_after=2,
         detail={"value": size, "bound": bound},
     )

@@ -113,7 +113,7 @@ class WaitingRoom:
                 if name in self._waiting:
                     self._waiting[name].ways[member] = why
             case _:
-                raise ProtocolError(f"{member} does not say whether it reaches a new node")
+                raise ProtocolError(f"node {member} sent a malformed report on whether it can reach a joining node")
 
     def run_once(self) -> None:
         """Who went away, or was added, waits no more."""
@@ -165,7 +165,7 @@ class WaitingRoom:
                 self._context.send(name, CHANNEL_STATUS, Place(cluster_id, listed, seat.index).encode())
             return
         if self._keep(newcomer):
-            self._context.log.info("a node waits to be added", peer=name, address=newcomer.entry.peer)
+            self._context.log.info("new node is waiting to be added", peer=name, address=newcomer.entry.peer)
         if name not in self._waiting:
             return
         self._pass_on(self._waiting[name])

@@ -108,7 +108,7 @@ class Leadership:
     def begin(self) -> None:
         """Its settings count for all, or each node would apply the log by its own."""
         context, propose = self._context, self.proposer.propose
-        context.log.info("leads", term=context.node.term)
+        context.log.info("became leader", term=context.node.term)
         propose(commands.ClusterForm(context.cluster_id, context.config.cluster.name), 1, 64, self._formed)
         propose(commands.SettingsSet(*attrs.astuple(self._replica.own_settings)), 1, 64, _ignore)
         self._newest_format.run_once()
@@ -123,7 +123,7 @@ class Leadership:
         self.leases.clear()
         self.copies.end()
         self.replacing.end()
-        self._context.log.info("follows", term=node.term, leader=node.leader_id)
+        self._context.log.info("became follower", term=node.term, leader=node.leader_id)
         self.new_names.search_ended(is_last=True)
 
     @property
@@ -173,7 +173,7 @@ class Leadership:
 
     def _formed(self, answer: object, index: int) -> None:
         if isinstance(answer, Exception):
-            self._context.log.warning("could not begin to lead", error=str(answer))
+            self._context.log.warning("leader failed to commit its first entry", error=str(answer))
             return
         leases, txn = self.leases, self._replica.applier.txn
         leases.clear()
@@ -184,7 +184,7 @@ class Leadership:
             if grace_ms is not None:
                 leases.cancelling(fence, grace_ms)
         self._context.routing.is_serving = True
-        self._context.log.info("serves", index=index, sessions=len(leases.sessions), leases=len(leases))
+        self._context.log.info("leader is ready", index=index, sessions=len(leases.sessions), leases=len(leases))
 
 
 def _ignore(_answer: object, _index: int) -> None:

@@ -276,4 +276,4 @@ class Leases:
 
 
 def session_lost() -> SessionLost:
-    return SessionLost("this worker session has ended: register again")
+    return SessionLost("this worker session has expired or was closed. The worker must register again")

@@ -133,5 +133,5 @@ def _leave(lines: dict[Any, Line], key: object, waiting: ParkedClaim) -> None:
 
 
 def _place(waiting: ParkedClaim) -> int:
-    assert waiting.place is not None, "it is parked"
+    assert waiting.place is not None, "the claim is not parked"
     return waiting.place

@@ -101,10 +101,10 @@ class Adding:
                 where = newcomer.entry.peer, newcomer.entry.client
                 others = {entry.id: (entry.peer, entry.client) for entry in self._roster.nodes}
                 _, index = self._node.add_member(name, newcomer.incarnation, where, others)
-                self._log.warning("adds a node", peer=name, index=index, address=where[0])
+                self._log.warning("adding node", peer=name, index=index, address=where[0])
         elif seat.standing is Standing.LEAVES:
             _, index = self._node.keep_member(name)
-            self._log.warning("keeps a node that was to go", peer=name, index=index)
+            self._log.warning("node removal cancelled", peer=name, index=index)
         self._replacing.wait(name, newcomer.incarnation if seat is None else seat.incarnation, done)
 
     def remove(self, name: object) -> dict[str, Any]:
@@ -119,7 +119,7 @@ class Adding:
             self._check_majority(name)
             node.voting.plan([], [name], node.is_away)  # raises what is in the way
             _, index = node.remove_member(name)
-            self._log.warning("removes a node", peer=name, index=index)
+            self._log.warning("removing node", peer=name, index=index)
             self._wake()
         return {"members": node.voting.members}
 
@@ -148,13 +148,13 @@ class Adding:
         """Raises Backpressure: what was asked for before may concern the same node, and the log does not say it yet."""
         if self._node.changes_members:
             raise Backpressure(
-                "the change before is not written yet; nothing was done",
+                "the previous membership change is still in progress. Nothing was changed. Try again in a moment",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
 
     def _check_majority(self, gone: str) -> None:
         left = [voter for voter in self._node.voting.voters if voter != gone]
-        self._replacing.check_majority(left, f"{gone} cannot be removed now")
+        self._replacing.check_majority(left, f"cannot remove {gone}")
 
     def _check_format(self) -> None:
         refusal = None if self._roster.is_logged else self._refusal()
@@ -165,35 +165,37 @@ class Adding:
         """Return the waiting node, or raise InvalidRequest with the reason why it cannot join ``others`` now."""
         if not self._has_door:
             raise InvalidRequest(
-                f"{self._node_id} runs as a single node, which others cannot connect to: give its configuration cluster.peers, "
-                "with itself and the new nodes, and cluster.secret_file, and restart it; then run this again"
+                f"cannot add {name}: {self._node_id} runs as a single node and does not accept connections from other "
+                f"nodes. In the configuration of {self._node_id}, list it and the new nodes in cluster.peers, and set "
+                f"cluster.secret_file. Restart {self._node_id}, then run this command again"
             )
         newcomer = self.waiting_room.find(name)
         if (refusal := self.refusals().get(name)) is not None and newcomer is None:
             raise InvalidRequest(f"cannot add {name}: {refusal.text}")
         if (reason := self.last_refusal(name)) is not None and newcomer is None:
-            raise InvalidRequest(f"cannot add {name}: it is not connected, and its last attempt was rejected: {reason}")
+            raise InvalidRequest(
+                f"cannot add {name}: it is not connected, and its last connection attempt was rejected: {reason}"
+            )
         if newcomer is None and name in self._node.voting.former_members:
             raise InvalidRequest(f"cannot add {name} yet: {removed_text(name)}")
         if newcomer is None:
             waiting = [found.entry.id for found in self.waiting_room.newcomers]
-            who_does = f" ({listed(waiting)} wait{'s' if len(waiting) == 1 else ''} to be added)" if waiting else ""
+            hint = f" (waiting to be added: {listed(waiting)})" if waiting else ""
             raise InvalidRequest(
-                f"no node has heard of {name}{who_does}: start its broker. If it is running, its log shows why it cannot "
-                "connect. Its cluster.peers must list a node of this cluster, and it needs the same cluster secret"
+                f"cannot add {name}: no node with that ID has asked to join{hint}. Start its broker. If it is already "
+                "running, its log shows why it cannot connect. Its cluster.peers must list a node of this cluster, "
+                "and it needs the same cluster secret"
             )
         entry = newcomer.entry
         for node in others:
             if shared := {entry.peer, entry.client} & {node.peer, node.client}:
                 raise InvalidRequest(
-                    f"{name} says that it listens at {min(shared)}, which is an address of {node.id}: correct its "
-                    f"cluster.peers. If that machine replaces {node.id}, start it under that name"
+                    f"cannot add {name}: its address {min(shared)} already belongs to {node.id}. Correct "
+                    f"cluster.peers on {name}. If that machine replaces {node.id}, start it with the ID {node.id}"
                 )
         if obstacle := self.waiting_room.obstacle(name):
             member, why = obstacle
-            raise InvalidRequest(
-                f"{name} says that it listens at {entry.peer}, and {member} cannot reach it there: {why}"
-            )
+            raise InvalidRequest(f"cannot add {name}: {member} cannot reach it at {entry.peer}: {why}")
         self._check_format()
         return newcomer
 

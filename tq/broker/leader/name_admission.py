@@ -135,6 +135,7 @@ def _names_in(command: Command) -> Iterator[Name]:
 
 def _later() -> Backpressure:
     return Backpressure(
-        "there is no room for new names of queues or types until those that nothing has any more are found; try again",
+        f"the cluster has reached its limit of {limits.NAMES_MAX:,} queue or task type names and is reclaiming unused "
+        "ones. Try again in a few seconds",
         retry_after=5,
     )

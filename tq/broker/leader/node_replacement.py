@@ -50,14 +50,14 @@ class Replacing:
             done({})
             return
         if not isinstance(incarnation, bytes) or len(incarnation) != limits.ID_BYTES:
-            raise InvalidRequest.of("incarnation", incarnation, f"{limits.ID_BYTES} bytes")
+            raise InvalidRequest.of("incarnation", incarnation, f"must be {limits.ID_BYTES} bytes long")
         self.check_room()
         seat = self._node.voting.admitted.get(name)
         is_admitted = seat is not None and seat.incarnation == incarnation
         if not (is_admitted or self.is_asked_for(name, incarnation)):
             self._check(name)
             _, index = self._node.replace_voter(name, incarnation)
-            self._log.warning("replaces the data directory of a node", peer=name, index=index)
+            self._log.warning("replacing a node's data directory", peer=name, index=index)
         self.wait(name, incarnation, done)
 
     def is_asked_for(self, name: str, incarnation: bytes) -> bool:
@@ -73,7 +73,8 @@ class Replacing:
         """For one more. Raises Backpressure."""
         if len(self._waiting) >= WAITING_MAX:
             raise Backpressure(
-                f"{WAITING_MAX} nodes are already waiting to be admitted; try again later", retry_after=1
+                f"{WAITING_MAX} membership changes are already pending, which is the limit. Try again later",
+                retry_after=1,
             )
 
     def run_once(self) -> None:
@@ -94,28 +95,28 @@ class Replacing:
         """This node leads no more: what was asked for may have been cut away."""
         waiting, self._waiting = self._waiting, []
         for _name, _incarnation, done in waiting:
-            done(NotLeader("this node no longer leads; try again", retry_after=0.1))
+            done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
 
     def check_leads(self) -> None:
         """Raises NotLeader."""
         if not self._node.is_leader:
-            raise NotLeader("this node does not lead the cluster", retry_after=0.1)
+            raise NotLeader("this node is not the leader", retry_after=0.1)
 
     def _check(self, name: str) -> None:
         """Raises NotLeader, InvalidRequest: it would do harm, or could not come to its end."""
         node = self._node
         self.check_leads()
         if name == self._node_id:
-            raise InvalidRequest(f"{name} is running and leads the cluster: to rebuild it, stop its broker first")
+            raise InvalidRequest(f"cannot rebuild {name}: it is running and is the leader. Stop its broker first")
         if name not in node.voting.admitted:
-            raise InvalidRequest.of("node", name, f"one of {', '.join(node.voting.members)}")
+            raise InvalidRequest.of("node", name, f"must be a cluster member: {', '.join(node.voting.members)}")
         reachable = self._reachable
         if name in reachable:
             raise InvalidRequest(
-                f"{name} is running with its present data directory: to rebuild it, stop its broker first"
+                f"cannot rebuild {name}: it is still running with its current data directory. Stop its broker first"
             )
         left = [voter for voter in node.voting.voters if voter != name]
-        self.check_majority(left, f"{name} cannot be rebuilt now", at_least=2)
+        self.check_majority(left, f"cannot rebuild {name}", at_least=2)
 
     def check_majority(self, left: list[str], what: str, *, at_least: int = 1) -> None:
         """Raises InvalidRequest: those that are left could not go on by themselves."""
@@ -123,20 +124,20 @@ class Replacing:
         needed = max(len(left) // 2 + 1, at_least)
         if len(able) < needed:
             raise InvalidRequest(
-                f"{what}: that needs {needed} of the other nodes, {', '.join(able) or 'none'} "
-                "can be reached; start the nodes that are down, and try again"
+                f"{what}: at least {needed} of the other voters must be reachable to keep a quorum (reachable now: "
+                f"{', '.join(able) or 'none'}). Start the nodes that are down, then try again"
             )
 
 
 def name_of(given: object) -> str:
     """Raises InvalidRequest: it is none."""
     if not isinstance(given, str):
-        raise InvalidRequest.of("node", given, "the id of a node")
+        raise InvalidRequest.of("node", given, "must be a node ID")
     return given
 
 
 def names_of(field: str, given: object) -> list[str]:
     """Raises InvalidRequest: they are none."""
     if not isinstance(given, list) or not all(isinstance(name, str) for name in given):
-        raise InvalidRequest.of(field, given, "a list of ids of nodes")
+        raise InvalidRequest.of(field, given, "must be a list of node IDs")
     return list(dict.fromkeys(given))

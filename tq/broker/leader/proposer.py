@@ -80,14 +80,14 @@ class Proposer:
             NotLeader: this node does not lead.
         """
         if not self._node.is_leader:
-            raise NotLeader("this node is not the leader; nothing was done", retry_after=0.1)
+            raise NotLeader("this node is not the leader. Nothing was changed", retry_after=0.1)
         if (
             len(self._queue) >= limits.PROPOSER_QUEUE_COMMANDS_MAX
             or self._queued_bytes + size > limits.PROPOSER_QUEUE_BYTES_MAX
         ):
             self._refused += 1
             raise Backpressure(
-                "the broker has reached its limit of pending requests; send fewer at a time",
+                "the broker is overloaded: it has reached its limit of pending requests. Send fewer requests at a time",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
         self._queue.append((command, operations, size, done))
@@ -186,7 +186,7 @@ class Proposer:
         if self._queue:
             self._wake()
         if (flight_term, flight_index) != (term, index):
-            raise_for = _lost("another leader wrote at this index")
+            raise_for = _lost("a new leader overwrote its log entry")
             for done in dones:
                 done(raise_for, index)
             return
@@ -204,7 +204,7 @@ class Proposer:
         self._queue.clear()
         self._queued_bytes = 0
         for _command, _operations, _size, done in waiting:
-            done(NotLeader("this node is no longer the leader; nothing was done", leader=leader), 0)
+            done(NotLeader("this node is no longer the leader. Nothing was changed", leader=leader), 0)
 
     @property
     def is_idle(self) -> bool:
@@ -226,12 +226,15 @@ class Proposer:
 
 
 def _lost(why: str) -> TqError:
-    return BrokerUnavailable(f"whether this was done is unknown: {why}; send it again with the same ids", retry_after=0)
+    return BrokerUnavailable(
+        f"the outcome of the request is unknown: {why}. It is safe to send it again with the same IDs", retry_after=0
+    )
 
 
 def _too_large(size: int) -> TqError:
     bound = limits.ENTRY_BYTES_MAX
     return PayloadTooLarge(
-        f"this request needs {size} bytes in the log: at most {bound} are allowed; split it into smaller requests",
+        f"this request needs a Raft log entry of {size:,} bytes, but the limit is {bound:,} bytes. Split it into "
+        "smaller requests",
         detail={"field": "request", "value": size, "bound": bound},
     )

@@ -74,7 +74,9 @@ class _Cut:
                 done(answer, index)
             return
         assert isinstance(answer, list)
-        assert len(answer) == sum([count for count, _done in self._parts]), "an answer to each task"
+        assert len(answer) == sum([count for count, _done in self._parts]), (
+            "expected one result for each submitted task"
+        )
         at = 0
         for count, done in self._parts:
             done(answer[at : at + count], index)

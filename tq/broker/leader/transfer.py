@@ -53,23 +53,26 @@ class HandOver:
         node = self._node
         if (under_way := node.transfer_target) is not None:
             if target not in (None, under_way):
-                raise Backpressure(f"leadership is being handed over to {under_way}; nothing was done", retry_after=1)
+                raise Backpressure(
+                    f"a leadership transfer to {under_way} is already in progress. Nothing was changed", retry_after=1
+                )
             return under_way
         able = self._able()
         if target is None:
             if not able:
                 raise InvalidRequest(
-                    "no other node can lead now: none can be reached, or their clocks are wrong; see tq cluster-status"
+                    "cannot transfer leadership: no other voter is reachable and has a correct clock. Run `tq "
+                    "cluster-status` for details"
                 )
         elif target not in node.voting.voters:
             others = [voter for voter in node.voting.voters if voter not in (target, node.leader_id)]
             raise InvalidRequest.of(
-                "to", target, f"one of the other nodes that vote: {', '.join(others) or 'there is none'}"
+                "to", target, f"must be one of the other voters: {', '.join(others) or 'there are none'}"
             )
         elif target not in able:
-            why = "its clock is wrong" if target in self._reachable else "it cannot be reached"
-            raise InvalidRequest(f"{target} cannot lead now: {why}; see tq cluster-status")
-        return self._begin(target, able, "somebody asks for it")
+            why = "its clock is out of sync" if target in self._reachable else "it is unreachable"
+            raise InvalidRequest(f"cannot transfer leadership to {target}: {why}. Run `tq cluster-status` for details")
+        return self._begin(target, able, "requested by an operator")
 
     def run_once(self) -> None:
         """For a leader: one with a wrong clock gives way, if another can lead."""
@@ -77,13 +80,13 @@ class HandOver:
         is_wrong = self._watch.state is ClockState.FAR
         if is_wrong and now_ms >= self._next_ms and not self.is_under_way:
             self._next_ms = now_ms + AGAIN_MS
-            self.begin("its clock is wrong")
+            self.begin("this node's clock is out of sync")
 
     def _able(self) -> list[str]:
         return [peer for peer in self._node.voting.peers if peer in self._reachable and not self._watch.is_far(peer)]
 
     def _begin(self, target: str | None, able: list[str], why: str) -> str:
         target = self._node.transfer(target, among=able)
-        self._log.info("hands leadership over", to=target, why=why)
+        self._log.info("transferring leadership", to=target, reason=why)
         self._wake()
         return target

@@ -64,15 +64,16 @@ def read_head(stream: Stream) -> Head:
     if start[: len(MAGIC)] != MAGIC:
         raise DataDamaged("this file is not a tq backup")
     if len(start) < _START.size:
-        raise DataDamaged("the backup is incomplete, it ends within its header: use another one")
+        raise DataDamaged("the backup is incomplete: the file ends inside its header. Use another backup")
     _, number, size, check = _START.unpack(start)
     if number != FORMAT:
         raise Unsupported(
-            f"the backup has format {number}, but this version of tq reads {FORMAT}: use the version that wrote it"
+            f"the backup has format {number}, but this tq version reads only format {FORMAT}. Restore it with the "
+            "version that created it"
         )
     body = stream.read(min(size, HEAD_BYTES_MAX))
     if len(body) != size or crc32c(body) != check:
-        raise DataDamaged("the header of the backup is damaged: use another one")
+        raise DataDamaged("the backup's header is corrupt. Use another backup")
     known = {field.name for field in attrs.fields(Head)}
     return Head(**{name: value for name, value in cbor.loads(body).items() if name in known})
 
@@ -90,6 +91,6 @@ def whole(parts: Iterable[bytes], head: Head) -> Iterator[bytes]:
         digest.update(data)
         yield data
     if size < head.size:
-        raise DataDamaged(f"the backup is incomplete: {size:,} of {head.size:,} bytes are present; use another one")
+        raise DataDamaged(f"the backup is incomplete: it has only {size:,} of {head.size:,} bytes. Use another backup")
     if size > head.size or digest.digest() != head.digest:
-        raise DataDamaged("the backup is damaged, its checksum does not match: use another one")
+        raise DataDamaged("the backup is corrupt: its checksum does not match. Use another backup")

@@ -31,14 +31,16 @@ def locked(root: str) -> Iterator[RealDisk]:
     """The data directory ``root``, and no broker starts on it meanwhile. Raises ConfigError: there is none, or one
     runs; StorageFailed."""
     if not os.path.isdir(os.path.join(root, STORE_DIRECTORY)):
-        raise ConfigError(f'"{root}" is not a data directory: it has no "{STORE_DIRECTORY}"')
+        raise ConfigError(f'"{root}" is not a tq data directory: it has no "{STORE_DIRECTORY}" subdirectory')
     disk = RealDisk(root, may_be_remote=True)
     try:
         disk.lock()
     except BlockingIOError as error:
-        raise ConfigError(f'"{root}" is in use by a running broker: use that broker instead') from error
+        raise ConfigError(
+            f'"{root}" is in use by a running broker. Connect to that broker instead, or stop it first'
+        ) from error
     except OSError as error:
-        raise StorageFailed(f'"{root}" cannot be used: {error.strerror}') from error
+        raise StorageFailed(f'cannot use the data directory "{root}": {error.strerror}') from error
     try:
         yield disk
     finally:
@@ -66,8 +68,8 @@ def gap_text(root: str, state_index: int, log: StoredLog) -> str | None:
     if log.base_index <= max(state_index, FIRST_BASE_INDEX):
         return None
     return (
-        f"the store of {root} ends at entry {state_index}, and its log begins behind entry {log.base_index}: what was "
-        "accepted later is missing. A backup may have more"
+        f"the data in {root} is incomplete: its store ends at entry {state_index}, but its Raft log starts after "
+        f"entry {log.base_index}. All changes after entry {state_index} are missing. A backup may contain more"
     )
 
 

@@ -38,8 +38,8 @@ def is_done(disk: Disk, node_id: str) -> bool:
     record = bootstrap.peek(disk)
     if record is not None and record.node_id != node_id:
         raise ConfigError(
-            f'node.id = "{node_id}", but the data directory belongs to "{record.node_id}": use the configuration '
-            "file of that node"
+            f'node.id = "{node_id}", but the data directory belongs to "{record.node_id}". Use that node\'s '
+            "configuration file"
         )
     return record is not None and record.joins and record.is_formed and not (record.has_log or has_journal(disk))
 
@@ -78,7 +78,9 @@ def resume(disk: Disk, random: Random) -> None:
         if record is not None and record.waits and any(map(disk.exists, DATA)):
             begin(disk, random, record.node_id, record.cluster_id)
     except OSError as error:
-        raise StorageFailed(f"{bootstrap.FILE_NAME}: {error.strerror or error}") from error
+        raise StorageFailed(
+            f"cannot move the old files in the data directory aside: {error.strerror or error}"
+        ) from error
 
 
 def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:

@@ -69,8 +69,8 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
     ):
         check_not_restored(disk)
         raise ConfigError(
-            f"the data directory is not empty ({', '.join(names[:4])}), and a restore does not replace data: stop "
-            "the broker, move the files away, and run this again"
+            f"cannot restore: the data directory is not empty ({', '.join(names[:4])}), and a restore never "
+            "overwrites data. Stop the broker, move the files elsewhere, and run this command again"
         )
     bootstrap.begin_restoring(disk, random, node_id)
 
@@ -80,8 +80,8 @@ def check_not_restored(disk: Disk) -> None:
     record = bootstrap.peek(disk)
     if record is not None and record.is_restored and record.admitted_index:
         raise ConfigError(
-            "the data directory was already restored, and a restore does not replace data. Nothing was changed. Start "
-            "the brokers to use the restored state. To restore something else, first move the files away"
+            "the data directory was already restored, and a restore never overwrites data. Nothing was changed. "
+            "Start the brokers to use the restored state. To restore something else, first move the files elsewhere"
         )
 
 
@@ -146,7 +146,7 @@ def put_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
         else:
             place = None
         if place is None:
-            raise ConfigError("the data directory has nothing that could be restored. Is its disk mounted?")
+            raise ConfigError("the data directory contains no data to restore. Check that its disk is mounted")
         yield place
         undo.pop_all()
 
@@ -203,8 +203,8 @@ def _restore(
 ) -> Restored:  # fmt: skip
     if clock.wall_ms() < head.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
         raise ConfigError(
-            "the clock of this machine is wrong: it is earlier than the time at which the backup was made. Set the "
-            "clock, and run this again"
+            "cannot restore: this machine's clock is earlier than the time when the backup was created. Correct the "
+            "clock, and run this command again"
         )
     with ExitStack() as undo:
         before = checksummed_file.read(disk, bootstrap.FILE_NAME)

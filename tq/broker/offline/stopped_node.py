@@ -87,7 +87,7 @@ class StoppedNode:
                 while data := copy.read():
                     intake.write(data)
         except CopyFailed as error:
-            raise ConfigError(f"the store of the stopped node cannot be copied: {error}") from error
+            raise ConfigError(f"cannot copy the stopped node's store: {error}") from error
         intake.finish(self._store.checkpointed_index)
         store.adopt(intake)
 
@@ -115,7 +115,9 @@ def stopped(root: str, clock: Clock) -> Iterator[StoppedNode]:
         if missing is not None:
             last = state
         elif not log.is_whole or log.last_index < store.checkpointed_index:
-            missing = f"the log of {root} is damaged behind entry {log.last_index}: what was accepted later is missing"
+            missing = (
+                f"the Raft log in {root} is corrupt after entry {log.last_index}, so all later changes are missing"
+            )
         record = bootstrap.peek(disk)
         yield StoppedNode(head, last, None if record is None else record.cluster_id, missing, disk, store, log)
 
@@ -131,7 +133,9 @@ def newest(roots: Sequence[str], clock: Clock) -> dict[str, Last]:
                 clusters[node.cluster_id] = root
     if len(clusters) > 1:
         first, second, *_ = clusters.values()
-        raise ConfigError(f"{first} and {second} are of different clusters: name the directories of one")
+        raise ConfigError(
+            f"{first} and {second} belong to different clusters. Pass only data directories from one cluster"
+        )
     return dict(sorted(found.items(), key=lambda item: item[1], reverse=True))
 
 

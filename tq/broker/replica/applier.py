@@ -82,7 +82,9 @@ class Applier:
             index = entry.index
             if index <= self.applied_index:
                 continue
-            assert index == self.applied_index + 1, f"entry {index} follows {self.applied_index}"
+            assert index == self.applied_index + 1, (
+                f"gap in the log: entry {index} arrived after entry {self.applied_index}"
+            )
             applied = self._apply(entry)
             self.applied_index = index
             self._entries += 1
@@ -108,7 +110,7 @@ class Applier:
 
     def begin_anew(self) -> None:
         """The store holds another state, which is of a later index than was applied here."""
-        assert self.store.checkpointed_index >= self.applied_index, "the state of a snapshot is older than ours"
+        assert self.store.checkpointed_index >= self.applied_index, "the snapshot is older than the applied state"
         self.machine = self._new_machine()
         self.applied_index = self.store.checkpointed_index
 

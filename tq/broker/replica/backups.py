@@ -68,7 +68,9 @@ class Backups:
         if message.backup is None:
             backup = self._new(max(message.min_index, self._applied_index()), names_members=message.members)
         elif message.backup not in self._backups:
-            raise NotFound("this node does not have this backup, or no longer has it: start a new one")
+            raise NotFound(
+                "cannot continue the backup: this node has discarded it or never created it. Start a new backup"
+            )
         else:
             backup = self._backups[message.backup]
         self._answer_waiting(backup)
@@ -96,7 +98,9 @@ class Backups:
     def _new(self, index: int, *, names_members: bool) -> Backup:
         if len(self._backups) >= limits.BACKUPS_MAX:
             raise Backpressure(
-                f"{limits.BACKUPS_MAX} backups are already being read from this node; use another node", retry_after=5
+                f"cannot start a backup: this node is already sending {limits.BACKUPS_MAX} backups, which is its "
+                "limit. Try again later, or use another node",
+                retry_after=5,
             )
         id, work = self._random.bytes(limits.ID_BYTES), self._new_work()
         backup = Backup(id, index, self._clock.monotonic_ms(), work, names_members=names_members)
@@ -121,18 +125,28 @@ class Backups:
             elif self._store.checkpointed_index >= backup.index:
                 self._make(backup)
             elif now_ms - backup.began_ms >= limits.CLAIM_WAIT_MS_MAX:
-                late = f"this node did not apply entry {backup.index} in time; use another node"
+                late = (
+                    f"cannot create a backup: this node is lagging and did not apply log entry {backup.index} in "
+                    "time. Use another node"
+                )
                 self._fail(backup, BrokerUnavailable(late, retry_after=1))
         except NoRoom:
-            self._fail(backup, DiskFull("the disk of this node has no room for a backup; use another node"))
+            self._fail(
+                backup,
+                DiskFull("cannot create a backup: this node does not have enough free disk space. Use another node"),
+            )
         except CopyFailed as error:
             self._fail(
-                backup, BrokerUnavailable(f"this node cannot make a backup: {error}; use another node", retry_after=5)
+                backup,
+                BrokerUnavailable(f"cannot create a backup on this node: {error}. Use another node", retry_after=5),
             )
         except OSError as error:
             why = error.strerror or error
             self._fail(
-                backup, BrokerUnavailable(f"a backup could not be written: {why}; use another node", retry_after=5)
+                backup,
+                BrokerUnavailable(
+                    f"cannot write the backup to this node's disk: {why}. Use another node", retry_after=5
+                ),
             )
         if backup.waiting is not None and now_ms - backup.waiting[1] >= limits.BACKUP_ANSWER_MS:
             self._answer_waiting(backup)
@@ -172,7 +186,9 @@ class Backups:
             self._remove(backup)
             if backup.tries >= TRIES_MAX:
                 error = BrokerUnavailable(
-                    "the store grew while it was being copied; try again, or use another node", retry_after=5
+                    "cannot create a backup: the store kept growing while it was being copied. Try again, or use "
+                    "another node",
+                    retry_after=5,
                 )
                 self._fail(backup, error)
             return
@@ -180,7 +196,7 @@ class Backups:
         making.close()
         backup.index = making.id.index
         backup.source = FileSource(self._disk, making.path, making.id)
-        self._log.info("made a backup", index=backup.index, bytes=making.size)
+        self._log.info("backup created", index=backup.index, bytes=making.size)
         if backup.waiting is not None:
             (rid, _), backup.waiting = backup.waiting, None
             self._answer(backup, backup.source, rid, 0)
@@ -190,7 +206,9 @@ class Backups:
             data = source.read(offset, limits.SNAPSHOT_PART_BYTES)
         except OSError as error:
             why = error.strerror or error
-            raise BrokerUnavailable(f"reading the backup failed: {why}; use another node", retry_after=5) from error
+            raise BrokerUnavailable(
+                f"cannot read the backup from this node's disk: {why}. Use another node", retry_after=5
+            ) from error
         assert backup.reader is not None
         members = None
         if backup.names_members and not offset:
@@ -200,7 +218,7 @@ class Backups:
             backup.until_ms = 0  # he has all of it
 
     def _fail(self, backup: Backup, error: TqError) -> None:
-        self._log.warning("gave up a backup", reason=error.message)
+        self._log.warning("backup failed", reason=error.message)
         if backup.waiting is not None and backup.reader is not None:
             (rid, _), backup.waiting = backup.waiting, None
             backup.reader.send_error(rid, error)

@@ -80,16 +80,16 @@ class CatchingUp:
         self._end(error)
 
     def welcome(self, reply: m.HelloReply) -> None:
-        raise AssertionError("a node says no HELLO to itself")
+        raise AssertionError("the internal requester never sends HELLO")
 
     def end(self, error: TqError) -> None:
-        raise AssertionError("a node has no key")
+        raise AssertionError("the internal requester is never disconnected")
 
     def send_events(self, subscription: int, events: bytes) -> None:
-        raise AssertionError("a node subscribes to nothing")
+        raise AssertionError("the internal requester never subscribes to events")
 
     def send_items(self, reply: m.Message, items: Sequence[bytes]) -> None:
-        raise AssertionError("a node asks for no lists")
+        raise AssertionError("the internal requester never requests a list")
 
     def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
-        raise AssertionError("a node claims nothing")
+        raise AssertionError("the internal requester never claims tasks")

@@ -35,6 +35,6 @@ class Confirming:
         for end in ends:
             asker, rid, go_on = self._asked.pop(end.ticket)
             if end.index is None:
-                asker.send_error(rid, NotLeader("this node no longer leads the cluster", retry_after=0.1))
+                asker.send_error(rid, NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
             else:
                 attempt(asker, rid, partial(go_on, end.index))

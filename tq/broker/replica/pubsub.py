@@ -75,7 +75,9 @@ class PubSub:
         """Answered when all have it."""
         size = sum(map(_size, message.words))
         if self._lines and self._lines_size + size > limits.EARS_BYTES_MAX:
-            raise Backpressure("too much is being told to listeners; try again later", retry_after=1)
+            raise Backpressure(
+                "too many published messages are waiting to be delivered. Try again later", retry_after=1
+            )
         self._lines_size += size
         if asker in self._lines:
             self._lines[asker].append(message)
@@ -162,7 +164,11 @@ class PubSub:
 
     def _open(self, subscriber: Subscriber) -> Subscriber:
         if len(self._subscribers) >= limits.EARS_MAX:
-            raise Backpressure("this node has its maximum number of listeners; try again later", retry_after=1)
+            raise Backpressure(
+                f"this node has reached its limit of {limits.EARS_MAX:,} publish/subscribe subscribers. Try again "
+                "later",
+                retry_after=1,
+            )
         self._subscribers[subscriber.id] = subscriber
         self._size += subscriber.size
         if subscriber.words:

@@ -92,7 +92,11 @@ class Replica:
             if in_time:
                 attempt(asker, rid, go_on)
             else:
-                late = BrokerUnavailable(f"this node has not applied index {min_index} in time", retry_after=0.1)
+                late = BrokerUnavailable(
+                    f"this node is lagging and did not apply log entry {min_index} in time. Try again, or use another "
+                    "node",
+                    retry_after=0.1,
+                )
                 asker.send_error(rid, late)
 
         asker.on_close[rid] = self.waits.for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
@@ -116,7 +120,7 @@ class Replica:
         differs = {name: value for name, value in attrs.asdict(settings).items() if value != own[name]}
         if differs:
             self._context.log.warning(
-                "the leader's settings count, and this node's configuration has others", **differs
+                "this node's configuration differs from the leader's, whose settings apply", **differs
             )
 
 

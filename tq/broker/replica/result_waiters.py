@@ -96,7 +96,9 @@ class Waits:
 
     def _new(self, call: Callable[[bool], None]) -> Wait:
         if self._count >= limits.WAITS_MAX:
-            raise Backpressure("this node holds its maximum number of waits; try again later", retry_after=1)
+            raise Backpressure(
+                "this node has reached its limit of concurrent wait requests. Try again later", retry_after=1
+            )
         self._count += 1
         return Wait(call)
 

@@ -142,7 +142,7 @@ class SnapshotMaking:
             return  # its own state is not there yet
         need = store.statistics().used_bytes
         if self._disk.free_bytes() - need < self._free_bytes_min:
-            self._give_up("there is no room on the disk for it", need_bytes=need)
+            self._give_up("not enough free disk space", need_bytes=need)
             return
         now_ms = self._clock.monotonic_ms()
         term = node.journal.term_at(index)
@@ -158,9 +158,9 @@ class SnapshotMaking:
             self._making = Making(copy, term, self._disk, path, self._free_bytes_min, now_ms)
         except OSError as error:
             copy.close()
-            self._give_up(f"{path} could not be made ({error.strerror})")
+            self._give_up(f"cannot create {path}: {error.strerror}")
             return
-        self._log.info("makes a snapshot", index=index)
+        self._log.info("creating snapshot", index=index)
         self._work.start(self._making.run)
 
     def _go_on(self, making: Making) -> None:
@@ -170,13 +170,13 @@ class SnapshotMaking:
             if not self._work.take():
                 return
         except ReaderEnded:
-            self._abandon(making, "the store did not wait for it, or this node leads no more")
+            self._abandon(making, "the copy of the store was interrupted, or this node is no longer the leader")
         except CopyFailed as error:
             self._abandon(making, str(error))
         except NoRoom:
-            self._abandon(making, "the disk has no room for it")
+            self._abandon(making, "not enough free disk space")
         except OSError as error:
-            self._abandon(making, f"{making.path} could not be written ({error.strerror})")
+            self._abandon(making, f"cannot write {making.path}: {error.strerror}")
         else:
             self._offer(making)
 
@@ -189,7 +189,7 @@ class SnapshotMaking:
     def _give_up(self, why: str, **facts: object) -> None:
         self.given_up += 1
         self._next_ms = self._clock.monotonic_ms() + limits.SNAPSHOT_RETRY_MS
-        self._log.warning("gave up a snapshot that another node needs", reason=why, **facts)
+        self._log.warning("failed to create a snapshot for a lagging node", reason=why, **facts)
 
     def _offer(self, making: Making) -> None:
         self._making = None
@@ -199,12 +199,12 @@ class SnapshotMaking:
         try:
             self._source = Source(self._disk, making.path, snapshot_id, self._clock)
         except OSError as error:
-            raise StorageFailed(f"opening {making.path} failed ({error.strerror or error})") from error
+            raise StorageFailed(f"cannot open snapshot {making.path}: {error.strerror or error}") from error
         self._held_until_ms = now_ms + limits.SNAPSHOT_OFFER_HOLD_MS
         self._node.offer_snapshot(self._source)
         self.made += 1
         self._log.info(
-            "offers a snapshot", index=snapshot_id.index, bytes=snapshot_id.size, ms=now_ms - making.began_ms
+            "snapshot ready to send", index=snapshot_id.index, bytes=snapshot_id.size, ms=now_ms - making.began_ms
         )
         self._wake()
 
@@ -236,4 +236,4 @@ def remove(disk: Disk, path: str) -> None:
         if disk.exists(path):  # who follows now and installs another's has cleared the place
             disk.remove(path)
     except OSError as error:
-        raise StorageFailed(f"removing {path} failed ({error.strerror or error})") from error
+        raise StorageFailed(f"cannot remove {path}: {error.strerror or error}") from error

@@ -41,7 +41,7 @@ class Filling:
             self._copy(source)
             self.intake.finish(source.id.index)
         except OSError as error:
-            raise StorageFailed(f"installing {source.path} failed ({error.strerror or error})") from error
+            raise StorageFailed(f"cannot install snapshot {source.path}: {error.strerror or error}") from error
 
     def _copy(self, source: FileSource) -> None:
         digest = new_digest()
@@ -57,7 +57,8 @@ class Filling:
             at += len(data)
         if digest.digest() != source.id.digest:
             raise DataDamaged(
-                f"{source.path}: the snapshot is damaged. The node stops; check its disk, then run tq cluster rebuild"
+                f"snapshot {source.path} is corrupt, so this node is stopping. Check its disk, then run `tq cluster "
+                "rebuild`"
             )
 
     def drop(self) -> None:
@@ -65,7 +66,9 @@ class Filling:
         try:
             self.intake.drop()
         except OSError as error:
-            raise StorageFailed(f"what was not installed could not be removed ({error.strerror or error})") from error
+            raise StorageFailed(
+                f"cannot remove the files of an outdated snapshot: {error.strerror or error}"
+            ) from error
 
 
 def unfinished(pending: FileSource | None, store: Store) -> Filling | None:
@@ -139,10 +142,10 @@ class SnapshotInstalling:
         try:
             source = FileSource(self._disk, installation.path, SnapshotId.of_name(name))
         except OSError as error:
-            raise StorageFailed(f"opening {installation.path} failed ({error.strerror or error})") from error
+            raise StorageFailed(f"cannot open snapshot {installation.path}: {error.strerror or error}") from error
         self._installation = installation
         self._filling = Filling(source, self._store.intake())
-        self._log.info("installs a snapshot", index=installation.index, bytes=source.id.size)
+        self._log.info("installing snapshot", index=installation.index, bytes=source.id.size)
         self._work.start(self._filling.run)
 
     def _install(self, filling: Filling) -> None:
@@ -151,5 +154,5 @@ class SnapshotInstalling:
         self._on_installed()
         self._node.committed.installed()
         self.installed += 1
-        self._log.info("installed a snapshot", index=filling.source.id.index)
+        self._log.info("snapshot installed", index=filling.source.id.index)
         self._wake()

@@ -29,9 +29,9 @@ class Snapshots:
         if (refusal is None) is not (self._refusal is None):
             self._refusal = refusal
             if refusal is None:
-                self._log.info("takes the snapshot that it needs again")
+                self._log.info("this node can receive the leader's snapshot again")
             else:
-                self._log.warning("does not take the snapshot that it needs, and tries again", reason=refusal)
+                self._log.warning("this node cannot receive the leader's snapshot and will retry", reason=refusal)
 
     @property
     def is_busy(self) -> bool:

@@ -35,7 +35,7 @@ class Subscriptions:
             raise Backpressure(f"this connection has reached its limit of {CONNECTION_SUBSCRIPTIONS_MAX} subscriptions")
         seen = message.after
         if seen is not None and len(seen) != 2:
-            raise InvalidRequest.of("after", seen, "an index and an ordinal")
+            raise InvalidRequest.of("after", seen, "must be a list of a log index and an ordinal")
         if seen is None or seen[0] <= self._committed_index:
             self._subscribe(asker, message, seen)
             return

@@ -27,7 +27,8 @@ from tq.errors import ConfigError
 
 NEAR_NAME: Final = "page.sock"
 OVERHEARD: Final = (
-    "clients come in plain text, and from other machines: tasks and keys can be read on the way (tls.clients)"
+    "this broker accepts unencrypted client connections from other machines, so tasks and API keys can be "
+    "intercepted. Enable TLS with tls.clients"
 )
 Place = tuple[int, int, int, str, Any]
 """As ``socket.getaddrinfo`` has it."""
@@ -60,11 +61,12 @@ def open_listeners(field: str, address: str) -> list[socket.socket]:
             for other in found:
                 other.close()
             raise ConfigError(
-                f'{field} = "{address}" cannot be used: {error.strerror}; is another broker running there?'
+                f'cannot listen on {field} = "{address}": {error.strerror}. Check whether another broker or program '
+                "is using this port"
             ) from error
         found.append(listener)
     if not found:
-        raise ConfigError(f'{field} = "{address}" is not an address of this machine') from absent
+        raise ConfigError(f'cannot listen on {field} = "{address}": it is not an address of this machine') from absent
     return found
 
 
@@ -105,7 +107,7 @@ def places(field: str, address: str) -> Sequence[Place]:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         raise ConfigError(
-            f'{field} = "{address}": {error.strerror}; write an IP address or a host name that resolves'
+            f'cannot resolve {field} = "{address}": {error.strerror}. Use an IP address or a host name that resolves'
         ) from error
     return tuple(sorted(set(found), key=lambda place: (place[0] != socket.AF_INET, str(place[4]))))
 
@@ -126,7 +128,7 @@ def _check_ports(config: Config) -> None:
     places = [(field, text, *parse_address(field, text)) for field, text in asked.items() if text]
     for (first, _text, host, port), (second, text, other, same) in combinations(places, 2):
         if port == same and (host == other or {host, other} & {*EVERY_ADDRESS}):
-            raise ConfigError(f'{second} = "{text}" is taken by {first} of this node: use another port')
+            raise ConfigError(f'{second} = "{text}" uses the same port as {first}. Choose another port')
 
 
 def settled(config: Config) -> Config:
@@ -185,6 +187,7 @@ def check_peers(config: Config) -> None:
     """Raises ConfigError: other machines reach the port of the nodes, and anybody there could read what they say."""
     if not config.tls.is_on and is_exposed("node.peer_listen", config.node.peer_listen):
         raise ConfigError(
-            f'node.peer_listen = "{config.node.peer_listen}" can be reached from other machines, and between them the nodes need TLS: '
-            "set the keys of [tls] (tq certs issue makes the files)"
+            f'node.peer_listen = "{config.node.peer_listen}" is reachable from other machines, so connections between '
+            "nodes require TLS. Create certificates with `tq certs issue`, and set ca_file, cert_file and key_file "
+            "in the [tls] section"
         )

@@ -62,10 +62,10 @@ class Certificates:
         try:
             clients, nodes, ends_s, flaws = await trio.to_thread.run_sync(self._read)
         except (ConfigError, OSError) as error:  # the second: they change while they are read
-            self._warn(f"goes on with the certificates that it had: {error}")
+            self._warn(f"keeping the previous certificates because the new ones are unusable: {error}")
             return
         if flaws and not self._flaws and self._clock.wall_ms() / 1000 < min(self.ends_s.values(), default=0):
-            self._warn(f"goes on with the certificates that it had: {'; '.join(flaws)}")
+            self._warn(f"keeping the previous certificates because the new ones are unusable: {'; '.join(flaws)}")
             return
         if self._clients is not None and clients is not None:
             self._clients.context = clients
@@ -75,7 +75,7 @@ class Certificates:
         self._warned.clear()
         for flaw in flaws:
             self._warn(flaw)
-        self._log.info("took new certificates")
+        self._log.info("certificates reloaded")
 
     def warnings(self) -> list[str]:
         """For people: what ends soon, or has ended, and which private key is none."""
@@ -84,7 +84,7 @@ class Certificates:
             left_s = ends_s - self._clock.wall_ms() / 1000
             if left_s < WARN_DAYS * DAY_S:
                 when = "has expired" if left_s <= 0 else f"expires in {left_s / DAY_S:.0f} days"
-                found.append(f"the certificate of tls.{key} {when}: issue a new one")
+                found.append(f"the certificate in tls.{key} {when}. Issue a new one")
         return found
 
     # ---- inside --------------------------------------------------------------------------------------

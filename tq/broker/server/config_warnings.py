@@ -22,18 +22,21 @@ def doubts(config: Config) -> Iterator[str]:
         }
     for field, address in dialed.items():
         if address and parse_address(field, address)[0] in EVERY_ADDRESS:
-            yield f'{field} = "{address}" is no address that others can dial: write the name of the machine'
+            yield (
+                f'{field} = "{address}" is a wildcard address that other machines cannot connect to. Use the '
+                "machine's host name or IP address"
+            )
     if node.advertise and cluster.peers:
-        yield "node.advertise has no effect in a cluster: clients are told the addresses in cluster.peers"
+        yield "node.advertise has no effect in a cluster, because clients receive the addresses in cluster.peers"
     if leases.lease_ms > leases.session_ms:
         yield (
-            f"leases.lease_ms = {leases.lease_ms} has no effect beyond session_ms ({leases.session_ms}): with its session a "
-            "worker loses all leases. Raise session_ms, too"
+            f"leases.lease_ms = {leases.lease_ms} is longer than leases.session_ms = {leases.session_ms}, but a "
+            "worker loses all its leases when its session expires. Raise leases.session_ms too"
         )
     if config.asks_for_keys and not config.auth.admin_key_file and not os.path.exists(node.data_dir):
         yield (
-            "auth.admin_key_file is not set, and this node asks for keys: nobody can make the first one. "
-            "tq keys new admin.key writes such a file"
+            "this node requires API keys, but auth.admin_key_file is not set, so you cannot create the first key. "
+            "Run `tq keys new admin.key`, and set auth.admin_key_file to that file"
         )
     for name in split(config.http.hosts):
         if fault := host_fault(name):
@@ -47,6 +50,6 @@ def doubts(config: Config) -> Iterator[str]:
     size, least = shutil.disk_usage(folder or ".").total, config.limits.disk_free_min_bytes
     if least >= size:
         yield (
-            f"limits.disk_free_min_bytes = {least} is more than the disk of node.data_dir has ({size / limits.MIB:,.0f} MiB): no "
-            "task would ever be taken"
+            f"limits.disk_free_min_bytes = {least} exceeds the size of the disk that holds node.data_dir "
+            f"({size / limits.MIB:,.0f} MiB), so every submission would be rejected. Lower the setting"
         )

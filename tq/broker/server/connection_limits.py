@@ -56,9 +56,7 @@ def raise_descriptors() -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError) as error:  # some systems allow less than they say
-        structlog.get_logger("tq.broker").warning(
-            "could not raise the limit of descriptors", soft=soft, error=str(error)
-        )
+        structlog.get_logger("tq.broker").warning("could not raise the open file limit", soft=soft, error=str(error))
 
 
 def shares(descriptors: int, clients_max: int, others: int) -> Shares:
@@ -73,8 +71,8 @@ def shares(descriptors: int, clients_max: int, others: int) -> Shares:
     knocks = max(KNOCKS_MIN, min(limits.KNOCKS_MAX, left // 4))
     if left <= pages + knocks:
         raise ConfigError(
-            f"this process may open only {descriptors} files and connections, but a broker needs more than "
-            f"{needed + pages + knocks}: raise the limit (ulimit -n, or LimitNOFILE= for systemd)"
+            f"the open file limit is {descriptors}, but a broker needs more than {needed + pages + knocks}. Raise it "
+            "with `ulimit -n`, or with LimitNOFILE= in the systemd unit"
         )
     return Shares(min(clients_max, left - pages - knocks), knocks, pages)
 
@@ -87,7 +85,7 @@ def own_shares(clients_max: int, others: int) -> Shares:
     found = shares(descriptors, clients_max, others)
     if found.clients < clients_max:
         structlog.get_logger("tq.broker").warning(
-            "takes fewer connections than limits.connections_max: raise the limit of open files (ulimit -n)",
+            "the open file limit allows fewer connections than limits.connections_max. Raise it with `ulimit -n`",
             connections=found.clients, connections_max=clients_max, descriptors=descriptors,
         )  # fmt: skip
     return found
@@ -167,7 +165,7 @@ def _address(peer: str) -> str:
 
 
 def _send_away(connection: Connection) -> None:
-    why = "closed to make room for others, because no request was sent on this connection"
+    why = "the broker reached its connection limit and closed this connection because it had not sent a request"
     if connection.protocol.state is State.OPEN:
         connection.send(GoAway(why, None))
     else:

@@ -40,7 +40,10 @@ FRAME_BEGINS = b"\0"
 """As each HELLO does, and no request of HTTP."""
 FOR_CLIENTS = encode(
     ErrorReply(
-        None, to_wire(Unsupported("this port is for /metrics and /health: clients connect to the one in node.listen"))
+        None,
+        to_wire(
+            Unsupported("this port serves only /metrics and /health. Connect clients to the address in node.listen")
+        ),
     )
 )
 
@@ -169,21 +172,26 @@ async def _made(pieces: Generator[None, None, Answer]) -> Answer:
 
 def _answer(request: h11.Request, pages: Pages) -> Answer | Generator[None, None, Answer]:
     if request.method not in (b"GET", b"HEAD"):
-        return json_answer(405, {"error": "only GET and HEAD"})
+        return json_answer(405, {"error": "method not allowed. Use GET or HEAD"})
     path = request.target.decode("latin-1").partition("?")[0]
     route = pages.routes.get(path)
     if route is None:
-        return json_answer(404, {"error": f"no such page; available: {', '.join(sorted(pages.routes))}"})
+        return json_answer(404, {"error": f"path not found. Available paths: {', '.join(sorted(pages.routes))}"})
     seen = pages.sees(_key(request))
     if seen is not None:
         return route(seen)
     if path.startswith(HEALTH):
         answer = route(ALL_QUEUES)
-        assert isinstance(answer, tuple), "what a probe asks for is answered at once"
+        assert isinstance(answer, tuple), "health routes must respond immediately"
         return json_answer(answer[0], {path.removeprefix(HEALTH): answer[0] == 200})
     return json_answer(
         UNAUTHORIZED,
-        {"error": "this page needs an API key with the permission read: send the header Authorization: Bearer tq_..."},
+        {
+            "error": (
+                "this endpoint requires an API key with the read permission. Send the header `Authorization: Bearer "
+                "tq_...`"
+            )
+        },
     )
 
 

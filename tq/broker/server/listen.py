@@ -36,7 +36,7 @@ DEADLINE_MOVE_S = 1.0  # to move a deadline at each read would cost more than th
 LOG_S = 1.0
 HTTP_ANSWER: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
-    b"This port speaks the protocol of tq, not HTTP. /metrics and /health are at the address of node.metrics_listen.\n"
+    b"This port uses the tq protocol, not HTTP. /metrics and /health are at the address in node.metrics_listen.\n"
 )
 PART_S = 2.0  # for the peer to read why a connection ends, and to close its end
 
@@ -110,7 +110,7 @@ class _Door:
                 return
             self._next_log_s = now_s + LOG_S
         log = structlog.get_logger("tq.connection").bind(node=self.owner.config.node.id, peer=peer)
-        log.warning(event, error=error, untold=self._unlogged)
+        log.warning(event, error=error, suppressed=self._unlogged)
         self._unlogged = 0
 
     def let_in(self, connection: Connection) -> None:
@@ -124,7 +124,7 @@ class _Door:
 
     def refuse(self, connection: Connection, refusal: TqError) -> None:
         self.owner.connection_refused()
-        self.log(connection, "refused a client", refusal.message)
+        self.log(connection, "client rejected", refusal.message)
 
     async def accept(self, listener: socket.socket) -> None:
         while True:
@@ -139,12 +139,14 @@ class _Door:
         peer = peer or f"page {self._count}:0"  # each an address of its own: they are many callers
         if self.room.is_besieged_by(peer):
             sock.close()
-            self._log_warning(peer, "closed a connection", "its address has too many: limits.connections_address_max")
+            self._log_warning(
+                peer, "connection rejected", "too many connections from this address (limits.connections_address_max)"
+            )
             return False
         visit = self.patience.visit(peer.rpartition(":")[0], trio.current_time())
         if visit is None:
             sock.close()
-            self._log_warning(peer, "closed a connection", "too many connect at once, and most of them are no clients")
+            self._log_warning(peer, "connection rejected", "too many connections are arriving that do not authenticate")
             return False
         if not self.is_near:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -260,13 +262,13 @@ async def _answer(door: _Door, connection: Connection, way: SocketTransport, wri
                     deadline.deadline = now_s + limits.IDLE_TIMEOUT_MS / 1000
                     answers, take = owner, owner.take_requests
     except SSLError as error:
-        door.log(connection, "a client did not come in over TLS", why_refused(error))
+        door.log(connection, "client TLS handshake failed", why_refused(error))
         return
     except Backpressure as error:
-        door.log(connection, "sent a connection away", error.message)
+        door.log(connection, "connection closed because of overload", error.message)
         connection.send_error(None, error)
     except ProtocolError as error:
-        door.log(connection, "closed a connection that broke the protocol", error.message)
+        door.log(connection, "connection closed after a protocol error", error.message)
         if error.detail.get("speaks") == "HTTP":
             way.send(HTTP_ANSWER)
         else:
@@ -274,19 +276,23 @@ async def _answer(door: _Door, connection: Connection, way: SocketTransport, wri
     if deadline.cancelled_caught:
         if connection.protocol.state is State.GREETING:
             late = connection.protocol.late_hello()
-            door.log(connection, "closed a connection that said nothing", late.message)
+            door.log(connection, "connection closed because it sent no HELLO", late.message)
             connection.send_error(None, late)
         elif is_stalled:
             stalled = Backpressure(
-                "a request stopped arriving while others waited to send theirs: send it again", retry_after=1
+                "the upload of a large request stalled while other clients were waiting to send theirs. Send the "
+                "request again",
+                retry_after=1,
             )
-            door.log(connection, "closed a connection that stopped amid a request", stalled.message)
+            door.log(connection, "connection closed after a stalled upload", stalled.message)
             connection.send_error(None, stalled)
         else:
-            door.log(connection, "closed an idle connection", "no PING received")
+            door.log(connection, "idle connection closed", "no PING received")
             connection.send(
                 GoAway(
-                    f"nothing received for {limits.IDLE_TIMEOUT_MS // 1000} s: send PING to keep the connection", None
+                    f"the broker received nothing on this connection for {limits.IDLE_TIMEOUT_MS // 1000} s. Send "
+                    "PING to keep a connection open",
+                    None,
                 )
             )
 

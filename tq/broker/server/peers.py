@@ -99,9 +99,9 @@ class Peers:
     async def formed(self) -> None:
         """Until all nodes have found each other once, or this one is added to those. Later starts do not wait."""
         if self._identity.waits_to_be_added:
-            self._log.info("waits to be added to a cluster")
+            self._log.info("waiting to be added to a cluster")
         elif not self._identity.is_formed:
-            self._log.info("waits for the others to form the cluster", waits_for=self._identity.waits_for)
+            self._log.info("waiting for the other nodes to form the cluster", waits_for=self._identity.waits_for)
         while not self._identity.is_formed:
             await self._progress.wait()
 
@@ -155,14 +155,14 @@ class Peers:
         """A rejected node reconnects every second, so only a new rejection or a new reason is logged."""
         reason = self._identity.judge(ident)
         if reason is not None and self.table.refusals.is_new(ident.node_id, reason):
-            self._log.warning("refused a node", peer=ident.node_id, reason=reason)
+            self._log.warning("peer rejected", peer=ident.node_id, reason=reason)
         return reason
 
     def _identity_changed(self) -> None:
         identity = self._identity
-        waits = "waits to be added to a cluster" if identity.waits_to_be_added else "promised to form the cluster"
+        waits = "waiting to be added to a cluster" if identity.waits_to_be_added else "agreed to form the cluster"
         self._log.info(
-            "belongs to the cluster" if identity.is_formed else waits,
+            "joined the cluster" if identity.is_formed else waits,
             cluster=(identity.cluster_id or b"").hex(),
             waits_for=identity.waits_for,
         )
@@ -187,7 +187,7 @@ class Peers:
             node.run_now()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
-        self._log.info("reached a peer" if is_reachable else "lost a peer", peer=peer)
+        self._log.info("peer connected" if is_reachable else "peer disconnected", peer=peer)
         if self._member is not None:
             self._member.broker.on_peer(peer, is_reachable)
         elif is_reachable and not self._identity.is_formed:

@@ -71,5 +71,5 @@ class Supervisor:
                 out.sendto(state.encode(), where)
         except OSError as error:
             structlog.get_logger("tq.broker").warning(
-                "the service manager cannot be told", state=state, socket=self._address, error=error.strerror
+                "could not notify the service manager", state=state, socket=self._address, error=error.strerror
             )

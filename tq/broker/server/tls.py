@@ -26,27 +26,37 @@ from tq.util import user_files
 Warn = Callable[[str], object]
 
 WRONG: Final = {
-    "certificate has expired": "the certificate has expired: issue a new one",
-    "certificate is not yet valid": "the certificate is not valid yet: check its dates and the clock of this machine",
-    "unable to get local issuer certificate": "the certificate in {cert} is not signed by one in ca_file",
-    "unable to get issuer certificate": "the certificate in {cert} is not signed by one in ca_file",
-    "self-signed certificate": "the certificate in {cert} is not signed by one in ca_file",
-    "certificate signature failure": "the certificate in {cert} is not signed by one in ca_file",
-    "KEY_VALUES_MISMATCH": "{key} does not belong to the certificate in {cert}",
-    "KEY_TYPE_MISMATCH": "{key} does not belong to the certificate in {cert}",
+    "certificate has expired": "the certificate has expired. Issue a new one",
+    "certificate is not yet valid": "the certificate is not valid yet. Check its dates and this machine's clock",
+    "unable to get local issuer certificate": "the certificate in {cert} is not signed by a CA in ca_file",
+    "unable to get issuer certificate": "the certificate in {cert} is not signed by a CA in ca_file",
+    "self-signed certificate": "the certificate in {cert} is not signed by a CA in ca_file",
+    "certificate signature failure": "the certificate in {cert} is not signed by a CA in ca_file",
+    "KEY_VALUES_MISMATCH": "the private key in {key} does not match the certificate in {cert}",
+    "KEY_TYPE_MISMATCH": "the private key in {key} does not match the certificate in {cert}",
     "cadata does not contain a certificate": "ca_file contains no certificate",
     "PEM lib": "{key} contains no PEM private key",
 }
 """What OpenSSL says, and what to do."""
 PURPOSE: Final = "unsuitable certificate purpose"
 ALERTS: Final = {
-    "UNKNOWN_CA": "it does not know who signed this broker's certificate: set ca_file= or TQ_CA_FILE in the client to the CA "
-    "certificate",
-    "CERTIFICATE_EXPIRED": "it says that this broker's certificate has expired: issue a new one, or check the client's clock",
-    "BAD_CERTIFICATE": "it refuses this broker's certificate: that must name the host or address that clients connect to",
-    "UNSUPPORTED_CERTIFICATE": "it refuses this broker's certificate: issue it for server authentication",
-    "UNSUPPORTED_PROTOCOL": "it does not speak TLS 1.3",
-    "UNEXPECTED_EOF": "it closed the connection during the handshake; perhaps it does not trust this broker's certificate",
+    "UNKNOWN_CA": (
+        "the client does not trust the CA that signed this broker's certificate. Set `ca_file=` or TQ_CA_FILE in the "
+        "client to the CA certificate"
+    ),
+    "CERTIFICATE_EXPIRED": (
+        "the client reports that this broker's certificate has expired. Issue a new one, or check the client's clock"
+    ),
+    "BAD_CERTIFICATE": (
+        "the client rejected this broker's certificate. It must list the host name or address that clients connect to"
+    ),
+    "UNSUPPORTED_CERTIFICATE": (
+        "the client rejected this broker's certificate. Issue one that allows server authentication"
+    ),
+    "UNSUPPORTED_PROTOCOL": "the client does not support TLS 1.3",
+    "UNEXPECTED_EOF": (
+        "the client closed the connection during the handshake. It may not trust this broker's certificate"
+    ),
 }
 """What the client says, or does, when it does not come in."""
 NO_ISSUER: Final = (2, 20, 21)
@@ -108,10 +118,10 @@ def contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLContext,
         _shake_hands(server, client)
     except ssl.SSLError as error:
         purpose = (
-            "the certificate does not allow both directions: nodes are servers and clients of each other, so issue "
-            "it for server and client authentication, or without an Extended Key Usage"
+            "the certificate must allow both server and client authentication, because nodes connect to each other. "
+            "Issue one for both purposes, or without an Extended Key Usage"
         )
-        (warn or _log)(f"other nodes may refuse this one: {_why(files, error, purpose)}")
+        (warn or _log)(f"other nodes may reject this node's certificate: {_why(files, error, purpose)}")
     return server, client
 
 
@@ -136,8 +146,8 @@ class ClientTls:
         """Raises Unsupported: this client has to come over TLS."""
         if not is_secure and not self._takes_plain:
             raise Unsupported(
-                "this broker accepts TLS connections only: write its address as tqs://HOST:PORT, and set ca_file= "
-                "or TQ_CA_FILE to the cluster's CA certificate",
+                "this broker accepts only TLS connections. Use an address of the form tqs://HOST:PORT, and set "
+                "`ca_file=` or TQ_CA_FILE to the cluster's CA certificate",
                 detail={"field": "tls"},
             )
 
@@ -162,12 +172,12 @@ def client_context(
     except ssl.SSLError as error:
         if is_quick and error.reason == "NO_SUITABLE_KEY_SHARE":
             return client_context(config, warn, is_quick=False)
-        purpose = "the certificate does not allow use by a server: issue it for server authentication"
+        purpose = "the certificate does not allow server authentication. Issue one that does"
         why: str | None = _why(files, error, purpose)
     else:
         why = _missing_link(context, tls) or _too_old(context, files)
     if why is not None:
-        (warn or _log)(f"clients may refuse this node: {why}")
+        (warn or _log)(f"clients may reject this node's certificate: {why}")
     return context
 
 
@@ -204,9 +214,9 @@ def _missing_link(server: ssl.SSLContext, tls: TlsSection) -> str | None:
     except ssl.SSLCertVerificationError as error:
         if error.verify_code in NO_ISSUER:
             return (
-                f"who signed the last certificate in {tls.client_cert_file or tls.cert_file} is not in there, and this machine does "
-                "not know him. If that is an intermediate CA, use the file with the whole chain (fullchain.pem); else put the "
-                "CA certificate behind the others"
+                f"the issuer of the last certificate in {tls.client_cert_file or tls.cert_file} is neither in that "
+                "file nor trusted by this machine. If the issuer is an intermediate CA, use the file with the full "
+                "chain (fullchain.pem). Otherwise, append the CA certificate to the file"
             )
     return None
 
@@ -220,8 +230,9 @@ def _too_old(server: ssl.SSLContext, files: Files) -> str | None:
         _shake_hands(server, client)
     except ssl.SSLCertVerificationError as error:
         return (
-            f"those on Python 3.13 and later do ({error.verify_message}, in {files.ca or files.cert}): before you upgrade "
-            "them, make a new CA and certificates, as tq certs does"
+            f"it fails the strict checks of Python 3.13 and later ({error.verify_message}, in "
+            f"{files.ca or files.cert}). Before you upgrade clients to such a version, create a new CA and new "
+            "certificates with `tq certs`"
         )
     return None
 
@@ -276,8 +287,8 @@ def _log(text: str) -> None:
 def _load(context: ssl.SSLContext, files: Files) -> None:
     def no_phrase() -> NoReturn:  # else OpenSSL asks at the terminal, and waits
         raise ConfigError(
-            f'tls.{files.key_key} = "{files.key}" is protected by a passphrase: store the key without one, readable '
-            "by its owner only"
+            f'tls.{files.key_key} = "{files.key}" is protected by a passphrase, which is not supported. Remove the '
+            "passphrase, and make the file readable only by its owner"
         )
 
     for key, path in (("ca_file", files.ca), (files.cert_key, files.cert), (files.key_key, files.key)):
@@ -285,13 +296,13 @@ def _load(context: ssl.SSLContext, files: Files) -> None:
             if path:
                 user_files.read(path)
         except OSError as error:
-            raise ConfigError(f'tls.{key} = "{path}" cannot be read: {error.strerror}') from error
+            raise ConfigError(f'cannot read tls.{key} = "{path}": {error.strerror}') from error
     try:
         if files.ca:
             _know(context, files.ca)
         _show(context, files.cert, files.key, no_phrase)
     except ssl.SSLError as error:
-        raise ConfigError(f"[tls] cannot be used: {_why(files, error)}") from error
+        raise ConfigError(f"cannot use the files in the [tls] section: {_why(files, error)}") from error
 
 
 def _show(context: ssl.SSLContext, cert: str, key: str, password: Callable[[], NoReturn] | None = None) -> None:

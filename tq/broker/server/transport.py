@@ -49,7 +49,7 @@ class SocketTransport:
         """
         first = HANDSHAKE if context is None else self.socket.recv(1, socket.MSG_PEEK)
         if not first:
-            raise ConnectionAbortedError("it left without a word")
+            raise ConnectionAbortedError("the client disconnected before sending any data")
         if context is None or first != HANDSHAKE:
             self.send = self.socket.send
             return self.socket.recv(size)
@@ -83,4 +83,4 @@ class SocketTransport:
 
 
 def _too_early(_data: bytes | memoryview) -> int:
-    raise ConnectionAbortedError("it has not started, or its handshake is not finished")
+    raise ConnectionAbortedError("cannot send before the TLS handshake has finished")

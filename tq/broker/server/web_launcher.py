@@ -44,7 +44,7 @@ class Page:
         ConfigError: the address that was asked for cannot be used."""
         self.listeners: list[socket] = []
         self.address: str | None = None
-        self.state = "none (http.listen)"
+        self.state = "disabled (http.listen is empty)"
         self._config = config
         self._broker = broker_address(config) if near is None else f"unix:{near}"
         self._cluster_id = cluster_id
@@ -59,7 +59,7 @@ class Page:
         except ConfigError:
             if listen != HTTP_AUTO:
                 raise
-            self.state = f"none: {config.http.address} is taken (http.listen)"
+            self.state = f"disabled because {config.http.address} is in use (set http.listen)"
             return
         has_tls = bool(self._certificate("http.listen", config.http.address))
         self.address = f"http{'s' if has_tls else ''}://{config.http.address}"
@@ -85,7 +85,7 @@ class Page:
             finally:
                 os.close(ours)
             if why:
-                self._log.warning("tq web has failed", why=why)
+                self._log.warning("web UI process failed", reason=why)
                 await trio.sleep(AGAIN_S)
 
     async def _run(self, pipe: int) -> str | None:

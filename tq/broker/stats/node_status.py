@@ -26,7 +26,7 @@ from tq.statemachine.commands import Remember
 from tq.version import VERSION
 
 Report = dict[str, Any]
-SILENT: Final = "it did not answer in time"
+SILENT: Final = "it did not respond in time"
 COPIES: Final = "copies"
 """In what a leader reports of itself: of other nodes, so it is shown with them."""
 _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
@@ -235,7 +235,7 @@ def cluster_view(
         is_lost = not node["reachable"] and node["reason"] != SILENT
         node["copy"] = None if is_lost else copies.get(node["id"])
         if node["copy"] and not node["reachable"]:
-            node["reason"] = "its link is busy with its copy"
+            node["reason"] = "its connection is busy while it catches up with the leader"
         if standings:
             node["standing"] = str(standings.get(node["id"], NodeStanding.REMOVED))
         if voters and node["id"] not in voters:

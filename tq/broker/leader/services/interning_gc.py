@@ -91,8 +91,9 @@ class ForgetNames:
         is_scarce = most >= WARN_AT
         if is_scarce and not self._is_warned:
             self._log.warning(
-                "the number of queue or type names is near its limit; at the limit, tasks with new names are refused",
+                "the number of queue or task type names is near its limit. At the limit, tasks with new names are "
+                "rejected",
                 **self._machine().names,
-                most=limits.NAMES_MAX,
+                limit=limits.NAMES_MAX,
             )
         self._is_warned = is_scarce

@@ -56,7 +56,11 @@ class TickCrons:
                 command = decide(one, now_ms, _new_id(now_ms, self._random))
             except InvalidRequest as error:  # another leader could read it
                 self._unreadable[one.name] = one.revision
-                self._log.error("a schedule cannot be read here, and does not run", name=one.name, error=error.message)
+                self._log.error(
+                    "schedule is not running because this node cannot parse its expression or time zone",
+                    name=one.name,
+                    error=error.message,
+                )
                 continue
             try:
                 self._propose(command, OPERATIONS, COMMAND_BYTES + len(one.plan.task), self._done(command))
@@ -81,9 +85,9 @@ class TickCrons:
             if isinstance(command, CronTick) or command.next is None or command.next > self._replica.log_time.now_ms():
                 missed = self._left_out.pop(command.name, 0)
                 if missed:
-                    self._log.warning("a schedule has missed runs", name=command.name, missed=missed)
+                    self._log.warning("schedule missed runs", name=command.name, missed=missed)
             if answer == REFUSED:
-                self._log.warning("the run of a schedule was refused; see tq cron list", name=command.name)
+                self._log.warning("scheduled run was rejected. Run `tq cron list` for the reason", name=command.name)
             if not self._under_way and not isinstance(answer, TqError):
                 self.run_once()
 
