@@ -68,7 +68,7 @@ async def test_it_shows_whom_it_waits_for_and_why():
         status = (await client.call(m.ClusterStatus)).status
         assert (await client.call(m.Ping)).index == 0
     waits = (
-        "n1 waits for n2 (Connection refused), n3 (it has not confirmed yet that it belongs to the cluster) to form "
+        "n1 is waiting for n2 (Connection refused), n3 (it has not confirmed yet that it belongs to the cluster) to form "
         "the cluster"
     )
     assert status["cluster"] == {
@@ -96,7 +96,7 @@ async def test_other_requests_are_refused_and_the_connection_is_left():
     node = Node()
     async with node.running():
         client = await node.connect()
-        with pytest.raises(BrokerUnavailable, match="nothing was done: n1 waits for n2") as caught:
+        with pytest.raises(BrokerUnavailable, match=r"waiting for n2.*Nothing was changed") as caught:
             await client.call(m.SubmitTask, [task(1)], False)
         assert caught.value.retryable
         while -1 not in client.answers:  # pushes have no rid
@@ -131,7 +131,7 @@ async def test_before_there_is_a_state_only_the_key_of_the_file_is_known() -> No
         await client.call(m.Hello, 1, 1, "admin", [], ["key", key.text])
         assert (await client.call(m.ClusterStatus)).status["cluster"]["waits"]
         other = await node.connect(hello=False)
-        with pytest.raises(BrokerUnavailable, match="waits for n2"):
+        with pytest.raises(BrokerUnavailable, match="waiting for n2"):
             await other.call(m.Hello, 1, 1, "ci", [], ["key", api_keys.new(SeededRandom(2)).text])
 
 
@@ -140,7 +140,7 @@ async def test_who_needs_no_key_on_this_machine_is_asked_to_wait_as_others_are()
     config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
     node.waiting = Unformed(config, node.clock, lambda: ["n2"], lambda: node.ways)
     async with node.running():
-        with pytest.raises(BrokerUnavailable, match="waits for n2"):
+        with pytest.raises(BrokerUnavailable, match="waiting for n2"):
             await (await node.connect()).call(m.Queues)
 
 
@@ -152,12 +152,12 @@ async def test_a_new_node_says_how_it_is_added_and_sends_clients_to_the_cluster(
     )  # fmt: skip
     async with node.running():
         client = await node.connect()
-        with pytest.raises(BrokerUnavailable, match="n1 waits to be added to the cluster: tq cluster add n1"):
+        with pytest.raises(BrokerUnavailable, match="`tq cluster add n1`"):
             await client.call(m.ChangeCluster, "plan", {})
         while -1 not in client.answers:  # pushes have no rid
             await client.receive()
         assert client.answers[-1].leader == leader
     leader = None
-    assert "no leader yet: start the nodes of that cluster. To form a new one, list 1, 3, 5 or 7" in node.waiting.why()
+    assert "1, 3, 5 or 7 nodes in cluster.peers" in node.waiting.why()
     node.ways["n3"]["reachable"] = False
-    assert "reaches none of its nodes: n2 (Connection refused)" in node.waiting.why()
+    assert "nodes: n2 (Connection refused)" in node.waiting.why()

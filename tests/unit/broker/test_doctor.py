@@ -68,7 +68,7 @@ def test_a_healthy_node_is_left_as_it_was(disk: RealDisk) -> None:
     assert wrong(found) == []
     assert {"descriptors", "disk", "syncs", "log", "store"} <= set(found)
     assert disk.list() == before
-    assert "the last entry is 39 of term 1" in found["log"].text
+    assert "39 in term 1" in found["log"].text
 
 
 def test_damage_of_the_log_is_found_and_a_torn_end_is_none(disk: RealDisk) -> None:
@@ -87,7 +87,7 @@ def test_of_a_running_broker_the_store_is_not_read(disk: RealDisk) -> None:
     disk.lock()
     found = look(disk)["store"]
     assert not found.is_wrong
-    assert "stop the broker first" in found.text
+    assert "not checked" in found.text
 
 
 def test_damage_of_the_store_is_found_by_who_reads_it(disk: RealDisk) -> None:
@@ -112,7 +112,7 @@ def test_a_slow_or_full_disk_is_named_with_what_to_do(disk: RealDisk) -> None:
     assert "faster disk" in found["syncs"].text
 
 
-@pytest.mark.parametrize(("days", "words"), [(90, "expires in"), (10, "issue a new one"), (-1, "has expired")])
+@pytest.mark.parametrize(("days", "words"), [(90, "in 90 days"), (10, "expires in 10 days"), (-1, "has expired")])
 def test_the_end_of_a_certificate(disk: RealDisk, tmp_path: Path, days: int, words: str) -> None:
     now = datetime.datetime.now(datetime.UTC)
     ca = trustme.CA()

@@ -252,7 +252,7 @@ def test_a_node_of_several_whose_file_names_no_other(settings, capsys):
     record = bootstrap.Record("n1", members["n1"], b"c" * 16, members, is_formed=True)
     bootstrap._write(system.RealDisk(settings.node.data_dir), record)
     said = main(settings, capsys)
-    assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3: list them there" in said
+    assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3" in said
 
 
 def test_a_damaged_store(settings, capsys):

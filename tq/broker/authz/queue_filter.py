@@ -30,8 +30,8 @@ _OTHERS: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?
 def unseen(principal: Principal, queues: Sequence[str]) -> PermissionDenied:
     """The same, whether there is such a queue or not."""
     return PermissionDenied(
-        f"API key {principal.key} ({principal.name}) cannot access {', '.join(queues)}: it is restricted to the "
-        f"queues {', '.join(principal.queues.patterns)}",
+        f"API key {principal.key} ({principal.name}) is restricted to the "
+        f"queues {', '.join(principal.queues.patterns)}, but this request is for {', '.join(queues)}",
         detail={"queues": list(queues)},
     )
 

@@ -37,7 +37,7 @@ def test_a_key_in_use_that_ends_soon_is_named() -> None:
         client.close()
         world.clock.advance_ms(61_000)
         world.look()
-    assert [line["why"] for line in logs if line["event"] == "keys need a look"] == [warning]
+    assert [line["reason"] for line in logs if line["event"] == "API key settings need attention"] == [warning]
     assert world.broker.status.numbers()["keys"] == {"required": 1, "without": 0, "ending": 1}
 
 
@@ -72,8 +72,8 @@ def test_refusals_are_logged_here_and_do_not_fill_the_disk() -> None:
                 with pytest.raises(Unauthenticated):
                     world.come(api_keys.new(SeededRandom(1_000 * (second + 1) + seed)))
             world.advance_ms(1_000)
-    refusals = [line for line in logs if line["event"] == "refused a client"]
-    assert [line["refused"] for line in refusals] == [1, 100, 100]
+    refusals = [line for line in logs if line["event"] == "client rejected"]
+    assert [line["rejected"] for line in refusals] == [1, 100, 100]
 
 
 def test_what_a_key_may_not_do_is_logged_where_it_was_asked() -> None:
@@ -81,7 +81,7 @@ def test_what_a_key_may_not_do_is_logged_where_it_was_asked() -> None:
     client = world.come(make_key(world.come(ADMIN), "ci", "submit"))
     with structlog.testing.capture_logs() as logs, pytest.raises(PermissionDenied):
         client.call(m.ListTasks, {})
-    assert "listing tasks" in next(line["why"] for line in logs if line["event"] == "refused a client")
+    assert "listing tasks" in next(line["reason"] for line in logs if line["event"] == "client rejected")
 
 
 def test_a_cluster_that_is_open_to_strangers_says_so() -> None:

@@ -86,7 +86,7 @@ def test_somebody_comes_with_a_name_and_a_secret(monkeypatch: pytest.MonkeyPatch
     assert ana.connection.principal.name == "ana"
     assert ana.call(m.ListTasks, {}).tasks == []
     for wrong in ("ana:correct house", "ben:correct horse"):
-        with pytest.raises(Unauthenticated, match="wrong name or secret"):
+        with pytest.raises(Unauthenticated, match="authentication failed"):
             come(wrong)
     admin.call(m.Keys, "revoke", {"key": "ana"})
     assert isinstance(ana.fatal, Unauthenticated)

@@ -79,7 +79,7 @@ def test_what_is_done_to_tasks_passes_them_over(both: Both) -> None:
     assert items(both.ana.call(m.RetryTasks, b"r" * 16, [OTHER])) == [(None, "NOT_FOUND")]
     assert both.admin.state(OTHER) == "cancelled"
     for found in ({}, {"queue": "secret"}, {"state": "cancelled"}):
-        with pytest.raises(PermissionDenied, match=r"may only use the queues mail\.\*, not"):
+        with pytest.raises(PermissionDenied, match=r"mail\.\*, .* all queues"):
             both.ana.call(m.PurgeTasks, b"f" * 16, None, found)
     assert both.ana.call(m.PurgeTasks, b"g" * 16, None, {"queue": "mail.a"}).job
 
@@ -108,7 +108,7 @@ def test_a_key_that_is_held_there_is_a_conflict_without_a_name(both: Both) -> No
 
 
 def test_a_worker_gets_nothing_from_them(both: Both) -> None:
-    with pytest.raises(PermissionDenied, match="not secret"):
+    with pytest.raises(PermissionDenied, match="for secret"):
         both.ana.register(1, queues=("mail.a", "secret"))
     session = both.ana.register(1, queues=("mail.a",))
     with pytest.raises(PermissionDenied):
@@ -201,13 +201,13 @@ def test_nobody_takes_the_id_of_their_promise(both: Both) -> None:
     yes = [0, ["text/plain", b"yes"]]
     for spec in (Spec(theirs, "t", b"", "mail.a"), Spec(theirs, payload=b"", **fields)):
         ((_outcome, _state, _id, error),) = both.ana.submit(encode(spec)).items
-        assert "choose another one" in error[1]
+        assert "reserved for promises" in error[1]
     for kind, *values in (
         (m.Settle, encode(Spec(theirs, payload=b"", **fields)), yes),
         (m.SubmitTask, [], False, [[theirs, None, 1_000, [], []]]),
         (m.RunAgain, theirs, MINE, []),
     ):
-        with pytest.raises(InvalidRequest, match="choose another one"):
+        with pytest.raises(InvalidRequest, match="reserved for promises"):
             both.ana.call(kind, *values)
     mine = promise_id("mail.a", "allowed", "order-17")
     assert both.ana.call(m.Settle, encode(Spec(mine, payload=b"", **fields)), yes).outcome == 0

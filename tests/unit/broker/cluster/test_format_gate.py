@@ -55,7 +55,8 @@ def test_who_says_nothing_of_it_is_to_be_upgraded(rig: Rig, told: object) -> Non
     rig.formats.reported("n3", told)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
-    assert "upgrade n2 and n3" in refusal.message
+    assert refusal.detail == {"nodes": ["n2", "n3"]}
+    assert "Upgrade n2 and n3" in refusal.message
     assert rig.refusal(FORMAT_OF_SILENT) is None
 
 
@@ -88,7 +89,7 @@ def test_a_node_that_comes_back_may_be_an_older_one(rig: Rig) -> None:
     rig.formats.reported("n3", None)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
-    assert "upgrade n3" in refusal.message
+    assert "Upgrade n3" in refusal.message
 
 
 def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
@@ -96,7 +97,7 @@ def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
     rig.formats.connected("n3", False)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
-    assert "start n3" in refusal.message
+    assert "Start n3" in refusal.message
 
 
 def test_what_the_state_has_already_is_refused_to_nobody(rig: Rig) -> None:
@@ -153,7 +154,7 @@ def test_a_cluster_uses_what_is_new_when_its_last_node_is_upgraded(next_version:
     assert isinstance(refused, m.ErrorReply)
     error = from_wire(refused.error)
     assert isinstance(error, Unsupported)
-    assert f"upgrade {old}" in error.message
+    assert f"Upgrade {old}" in error.message
     assert isinstance(pause(brokers, 2, "mail"), m.SetQueueReply)  # what is old goes on
 
     brokers.lose_power(old)

@@ -219,7 +219,7 @@ def test_without_a_way_nothing_is_done_and_the_client_may_go_elsewhere() -> None
     two = Two()
     client = two.near.connect()
     two.reaches = False
-    with pytest.raises(NotLeader, match="nothing was done"):
+    with pytest.raises(NotLeader, match="Nothing was changed"):
         two.call(client, m.SubmitTask, [task(1)])
 
 
@@ -343,7 +343,7 @@ def test_ids_do_not_come_again_in_another_life() -> None:
 
 @pytest.mark.parametrize("message", [None, [], [9, b"x"], [0, b"x"], [2, "x"]])
 def test_what_is_no_relay_message_stops_the_node(message: object) -> None:
-    with pytest.raises(InternalError, match="relays"):
+    with pytest.raises(InternalError, match="relay message"):
         Two().near_relay.received("far", cbor.dumps(message))
 
 

@@ -49,7 +49,7 @@ def test_what_the_job_raised_is_raised_once(work):
 
 def test_one_at_a_time(work):
     work.start(lambda: None)
-    with pytest.raises(AssertionError, match="in flight"):
+    with pytest.raises(AssertionError, match="still running"):
         work.start(lambda: None)
 
 

@@ -63,7 +63,7 @@ def test_the_whole_is_what_it_was(world):
 def test_what_outgrows_a_message_names_a_way_out(world, monkeypatch):
     client = many_queues(world)
     monkeypatch.setattr("tq.broker.core.connection.REPLY_BYTES", (16 << 20) - 10_000)
-    with pytest.raises(PayloadTooLarge, match="600 queues do not fit into one answer; /metrics"):
+    with pytest.raises(PayloadTooLarge, match=r"600 queues.*/metrics"):
         client.call(m.Queues)
     assert client.call(m.Ping).index
 

@@ -24,7 +24,7 @@ def test_both_ends_are_within():
             bounded("n", value, 2, 5)
         assert refused.value.detail["field"] == "n"
     bounded_bytes("items", limits.BATCH_BYTES_MAX, "results")
-    with pytest.raises(PayloadTooLarge, match=r"^results in one request have") as refused:
+    with pytest.raises(PayloadTooLarge, match=r"^the results ") as refused:
         bounded_bytes("items", limits.BATCH_BYTES_MAX + 1, "results")
     assert refused.value.detail == {
         "field": "items",

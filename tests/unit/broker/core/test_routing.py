@@ -121,12 +121,13 @@ def test_a_way_that_is_lost_is_waited_for_as_long(rig):
 
 def test_who_is_refused_hears_the_reason(rig):
     """Not that this node does not lead, where no node can."""
-    assert "no majority: n1 cannot reach n2 and n3, of 3 nodes" in rig.routing.refusal().message
+    assert "3 voters): n1 cannot reach n2 and n3" in rig.routing.refusal().message
     rig.routing.peer_changed("n3", is_reachable=True)
-    assert "no leader now" in rig.routing.refusal().message
+    assert "has no leader" in rig.routing.refusal().message
     rig.led_by("n3")
     refusal = rig.routing.refusal()
-    assert (refusal.message, refusal.leader) == ("this node does not lead the cluster", "127.0.0.1:7503")
+    assert refusal.leader == "127.0.0.1:7503"
+    assert "not the leader" in refusal.message
 
 
 def test_who_was_removed_refuses_at_once(rig: Rig) -> None:

@@ -26,8 +26,8 @@ DELIVERY = {"type": "object", "properties": {"by": {"type": "string"}}, "require
     [
         (YES_NO, "yes", "true or false"),
         (YES_NO, None, "true or false"),
-        ({"type": "integer"}, 7.5, "a whole number"),
-        ({"type": "string"}, 7, "a text, in quotes"),
+        ({"type": "integer"}, 7.5, "an integer"),
+        ({"type": "string"}, 7, "a string in double quotes"),
         (DELIVERY, "ana", "an object"),
         (DELIVERY, {"of": "ana"}, "an object with by"),
     ],

@@ -81,17 +81,15 @@ def test_what_would_do_harm_is_refused_and_told_why(incarnation: bytes | None) -
     asked = Asked()
     lost, other = asked.others
     last_index = asked.group.node(asked.leader).last_index
-    with pytest.raises(
-        InvalidRequest, match="is running with its present data directory: to rebuild it, stop its broker"
-    ):
+    with pytest.raises(InvalidRequest, match="running with its current data directory"):
         asked.ask(lost, incarnation)
-    with pytest.raises(InvalidRequest, match="is running and leads the cluster"):
+    with pytest.raises(InvalidRequest, match="is the leader"):
         asked.ask(asked.leader, incarnation)
     with pytest.raises(InvalidRequest, match="one of n1, n2, n3"):
         asked.ask("n9", incarnation)
     asked.lose(lost)
     asked.reachable.discard(other)
-    with pytest.raises(InvalidRequest, match=r"needs 2 of the other nodes, n. can be reached"):
+    with pytest.raises(InvalidRequest, match=r"at least 2 .*reachable now: n.\)"):
         asked.ask(lost, incarnation)
     with pytest.raises(NotLeader):
         asked.at(other).ask(lost, incarnation, asked.answers.append)

@@ -95,5 +95,5 @@ def test_the_callers_lists_are_left_alone(asked):
 def test_an_answer_of_another_length_stops_the_node(asked):
     asked.submit("a", 1)
     asked.submit("b", 1)
-    with pytest.raises(AssertionError, match="an answer to each"):
+    with pytest.raises(AssertionError, match="one result for each"):
         merge(asked.commands)[0][1]([0], 1)

@@ -141,5 +141,5 @@ def test_a_disk_that_fails_at_the_start_is_told_in_words(monkeypatch: pytest.Mon
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr("tq.raft.membership.bootstrap.peek", broken)
-    with pytest.raises(StorageFailed, match="identity: Input/output error"):
+    with pytest.raises(StorageFailed, match=r"data directory.*Input/output error"):
         rebuild.resume(used(), SeededRandom(1))

@@ -72,7 +72,7 @@ def test_what_was_applied_is_skipped(rig):
 def test_a_gap_stops_the_node(rig):
     rig.applier.apply([rig.submit(1)])
     rig.submit(2)
-    with pytest.raises(AssertionError, match="entry 3 follows 1"):
+    with pytest.raises(AssertionError, match="entry 3 .* entry 1"):
         rig.applier.apply([rig.submit(3)])
     assert len(rig.applied) == 1
 
@@ -194,5 +194,5 @@ def test_another_state_begins_it_anew(rig):
     rig.applier.apply([entry])
     assert state_digest(rig.store.txn) == state_digest(other.store.txn)
     rig.applier.applied_index = 7
-    with pytest.raises(AssertionError, match="older than ours"):
+    with pytest.raises(AssertionError, match="snapshot is older"):
         rig.applier.begin_anew()

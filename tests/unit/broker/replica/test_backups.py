@@ -86,7 +86,7 @@ def test_its_file_goes_with_its_reader():
     world.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS + 1_000)
     assert world.disk.list(DIRECTORY) == []
     assert not world.broker.replica.backups.is_busy
-    with pytest.raises(NotFound, match="start a new one"):
+    with pytest.raises(NotFound, match="new backup"):
         world.connect().call(m.Backup, reply.backup, 0)
 
 

@@ -149,7 +149,7 @@ def test_one_under_way_is_given_up_when_the_disk_fills(rig, monkeypatch):
     rig.disk.fill_after(FREE_BYTES_MIN + 10)
     rig.making.look()
     assert (rig.files(), rig.making.given_up, rig.node.offers) == ([], 1, [])
-    assert "no room" in rig.log.lines[-1]
+    assert "disk space" in rig.log.lines[-1]
     assert rig.store.statistics().readers == 0
 
 

@@ -89,7 +89,7 @@ def test_one_that_rotted_is_not_taken(rig):
     before = state_digest(rig.store.txn)
     rig.arrive(30, spoil=True)
     rig.installing.look()
-    with pytest.raises(DataDamaged, match="the snapshot is damaged"):
+    with pytest.raises(DataDamaged, match=r"corrupt.*`tq cluster rebuild`"):
         rig.installing.look()
     assert (state_digest(rig.store.txn), rig.store.checkpointed_index, rig.node.log) == (before, 4, [])
 
@@ -98,7 +98,7 @@ def test_a_disk_that_fails_stops_the_node(rig):
     rig.arrive(30)
     rig.installing.look()
     rig.disk.crash()  # the file's handle is dead
-    with pytest.raises(StorageFailed, match="installing"):
+    with pytest.raises(StorageFailed, match="cannot install"):
         rig.installing.look()
 
 

@@ -65,10 +65,10 @@ def test_a_refusal_is_logged_when_it_begins_and_when_it_is_over(rig):
     for refusal in (None, "4 bytes are free", "3 bytes are free", None, None):
         rig.node.incoming.refusal = refusal
         rig.snapshots.look()
-    told = [line for line in rig.log.lines if "the snapshot that it needs" in line]
+    told = [line for line in rig.log.lines if "the leader's snapshot" in line]
     assert told == [
-        "does not take the snapshot that it needs, and tries again {'reason': '4 bytes are free'}",
-        "takes the snapshot that it needs again {}",
+        "this node cannot receive the leader's snapshot and will retry {'reason': '4 bytes are free'}",
+        "this node can receive the leader's snapshot again {}",
     ]
 
 

@@ -102,5 +102,5 @@ def test_nodes_without_tls_stay_on_this_machine(monkeypatch: pytest.MonkeyPatch)
     """A name is seen through when the node starts."""
     addresses.check_peers(Config())
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
-    with pytest.raises(ConfigError, match="between them the nodes need TLS"):
+    with pytest.raises(ConfigError, match=r"node\.peer_listen.*`tq certs issue`"):
         addresses.check_peers(Config(node=NodeSection(peer_listen="n1:7380")))

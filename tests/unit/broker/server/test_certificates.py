@@ -71,8 +71,8 @@ async def test_files_that_do_not_fit_each_other_change_nothing_until_they_do(tmp
         assert tls.context is not first
     told = [line["event"] for line in logs]
     assert len(told) == 2
-    assert "goes on with the certificates that it had" in told[0]
-    assert "does not belong to the certificate" in told[0]
+    assert "keeping the previous certificates" in told[0]
+    assert "does not match the certificate" in told[0]
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,8 @@ async def test_what_clients_would_refuse_does_not_replace_what_they_take(
             await certificates.renew()
     assert tls.context is first
     (told,) = [line["event"] for line in logs]
-    assert told.startswith("goes on with the certificates that it had: clients may refuse this node: ")
+    assert told.startswith("keeping the previous certificates")
+    assert "clients may reject" in told
     assert why in told
 
     clock.jump_wall_ms(2 * 86_400_000)  # the first one has ended, too: there is nothing left to protect
@@ -108,7 +109,7 @@ def test_the_end_of_a_certificate_is_told_before_it_comes(tmp_path: Path, days: 
     files.put(Signer(tmp_path).pair("127.0.0.1", not_after=now + timedelta(days=days)))
     clock = VirtualClock(wall_ms=int(now.timestamp() * 1000))
     warnings = Certificates(files.config, None, None, clock).warnings()
-    assert warnings == ([f"the certificate of tls.client_cert_file {told}: issue a new one"] if told else [])
+    assert warnings == ([f"the certificate in tls.client_cert_file {told}. Issue a new one"] if told else [])
 
 
 def test_a_private_key_that_every_user_can_read_is_told(tmp_path: Path) -> None:

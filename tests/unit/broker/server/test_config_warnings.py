@@ -27,11 +27,11 @@ def test_defaults_are_beyond_doubt(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ('[node]\nadvertise = "0.0.0.0:7379"', "no address that others can dial"),
+        ('[node]\nadvertise = "0.0.0.0:7379"', "wildcard address"),
         (f'[cluster]\nsecret_file = "s"\npeers = [{PEERS}]', "client of n1 = "),
-        ("[leases]\nlease_ms = 60_000", "Raise session_ms"),
-        ("[auth]\nrequired = true", "nobody can make the first one"),
-        ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "no task would ever be taken"),
+        ("[leases]\nlease_ms = 60_000", "leases.session_ms"),
+        ("[auth]\nrequired = true", "`tq keys new admin.key`"),
+        ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "limits.disk_free_min_bytes"),
     ],
 )
 def test_what_has_no_effect_is_told(tmp_path: Path, text: str, words: str) -> None:
@@ -42,7 +42,7 @@ def test_what_has_no_effect_is_told(tmp_path: Path, text: str, words: str) -> No
 def test_two_addresses_of_one_node_that_are_one(tmp_path: Path, field: str) -> None:
     file = tmp_path / "n1.toml"
     file.write_text(f'[node]\nlisten = "127.0.0.1:21379"\n[{field}]\nlisten = "0.0.0.0:21379"\n')
-    with pytest.raises(ConfigError, match=rf"^{field}.listen = .* is taken by node.listen of this node"):
+    with pytest.raises(ConfigError, match=rf"^{field}.listen = .* same port as node.listen"):
         addresses.settled(load(file, {}).config)
 
 

@@ -24,7 +24,7 @@ def test_files_come_before_connections(others, peers):
 
 @pytest.mark.parametrize(("descriptors", "others"), [(50, 0), (115, 2)])
 def test_a_process_that_may_open_too_few_files_says_so(descriptors, others):
-    with pytest.raises(ConfigError, match=f"may open only {descriptors} .*ulimit -n"):
+    with pytest.raises(ConfigError, match=f"limit is {descriptors},.*ulimit -n"):
         shares(descriptors, 10_000, others)
 
 

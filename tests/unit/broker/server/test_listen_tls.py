@@ -136,10 +136,10 @@ async def test_plain_text_at_a_port_for_tls(signer: Signer) -> None:
         async with serving(signer) as run:
             client = await run.connect(hello=False)
             rid = await client.send(m.Hello, 1, 1, "old")
-            with pytest.raises(Unsupported, match="TLS connections only: write its address as tqs://"):
+            with pytest.raises(Unsupported, match="only TLS.*tqs://"):
                 await client.answer(rid)
             await client.until_closed()
-    assert any("TLS connections only" in line.get("error", "") for line in logs)
+    assert any("only TLS" in line.get("error", "") for line in logs)
 
 
 async def test_a_port_for_both(signer: Signer) -> None:
@@ -188,7 +188,7 @@ async def test_who_refuses_the_certificate_is_understood(signer: Signer, tmp_pat
                 )
             await eventually(lambda: not run.world.broker.connections)
     told = " ".join(str(line.get("error")) for line in logs)
-    assert {"signer": "does not know who signed", "expired": "has expired", "host": "must name the host"}[case] in told
+    assert {"signer": "TQ_CA_FILE", "expired": "has expired", "host": "host name"}[case] in told
 
 
 async def test_who_leaves_amid_the_handshake_harms_nobody(signer: Signer) -> None:

@@ -117,4 +117,4 @@ async def test_a_watchdog_of_another_process_is_not_ours(manager):
 async def test_a_manager_that_is_gone_stops_nobody(tmp_path):
     with capture_logs() as logs:
         await Supervisor({"NOTIFY_SOCKET": str(tmp_path / "gone")}).run()
-    assert [line["event"] for line in logs] == ["the service manager cannot be told"]
+    assert [line["event"] for line in logs] == ["could not notify the service manager"]

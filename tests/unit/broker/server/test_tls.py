@@ -101,14 +101,14 @@ async def test_who_speaks_in_the_clear_is_refused(ours: Signer) -> None:
 
 def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> None:
     good = node(ours)
-    with pytest.raises(ConfigError, match=r"tls.cert_file = .*nowhere.* cannot be read: No such file"):
+    with pytest.raises(ConfigError, match=r"tls.cert_file = .*nowhere.*: No such file"):
         tls.contexts(TlsSection(good.ca_file, str(tmp_path / "nowhere"), good.key_file))
     nonsense = tmp_path / "nonsense.pem"
     nonsense.write_text("no certificate")
     with pytest.raises(ConfigError, match=r"\[tls\].*nonsense"):
         tls.contexts(TlsSection(str(nonsense), good.cert_file, good.key_file))
     other = node(ours)
-    with pytest.raises(ConfigError, match="key_file does not belong to the certificate"):
+    with pytest.raises(ConfigError, match="key_file does not match the certificate"):
         tls.contexts(TlsSection(good.ca_file, good.cert_file, other.key_file))
     with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
         tls.contexts(TlsSection(good.ca_file, good.key_file, good.cert_file))
@@ -194,14 +194,15 @@ def test_another_signer_is_a_warning(ours: Signer, others: Signer) -> None:
     """The other nodes may know the signer: each has a ca_file of its own."""
     own = node(ours)
     (warning,) = warnings(TlsSection(others.ca_file, own.cert_file, own.key_file))
-    assert "other nodes may refuse this one: the certificate in cert_file is not signed by one in ca_file" in warning
+    assert warning.startswith("other nodes may reject")
+    assert "cert_file is not signed by a CA in ca_file" in warning
 
 
 def test_a_certificate_that_has_expired_is_a_warning(ours: Signer, tmp_path: Path) -> None:
     leaf = ours.ca.issue_cert("old.cluster", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     leaf.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "old.pem"))
     (warning,) = warnings(TlsSection(ours.ca_file, str(tmp_path / "old.pem"), str(tmp_path / "old.pem")))
-    assert "has expired: issue a new one" in warning
+    assert "has expired" in warning
 
 
 @pytest.mark.parametrize("purpose", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -221,7 +222,7 @@ def test_a_certificate_for_one_direction_is_a_warning(tmp_path: Path, purpose: x
     cert.write_bytes(certificate.public_bytes(Encoding.PEM))
     private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     (warning,) = warnings(TlsSection(str(cert), str(cert), str(private)))
-    assert "issue it for server and client authentication" in warning
+    assert "both server and client authentication" in warning
 
 
 def test_a_key_with_a_pass_phrase_is_refused_and_nobody_is_asked(ours: Signer, tmp_path: Path) -> None:

@@ -59,7 +59,7 @@ def test_a_node_that_does_not_answer_is_shown_with_the_reason() -> None:
     }  # fmt: skip
     assert [set(one) for one in shown["nodes"]] == [set(NODE_KEYS)] * 3
     assert shown["nodes"][2]["reason"] == "another disk"
-    assert view(node("n1"))["nodes"][1]["reason"] == "it did not answer in time"
+    assert view(node("n1"))["nodes"][1]["reason"] == "it did not respond in time"
 
 
 def test_only_who_is_silent_may_be_busy_with_its_copy() -> None:
@@ -67,7 +67,7 @@ def test_only_who_is_silent_may_be_busy_with_its_copy() -> None:
     leader = node("n1", "leader", copies={"n2": copy, "n3": copy})
     _, lost, busy = view(leader, ways={"n2": {"refused": "an older copy"}})["nodes"]
     assert (lost["copy"], lost["reason"]) == (None, "an older copy")
-    assert (busy["copy"], busy["reason"]) == (copy, "its link is busy with its copy")
+    assert (busy["copy"], busy["reason"]) == (copy, "its connection is busy while it catches up with the leader")
 
 
 def test_without_a_leader_nothing_may_be_lost() -> None:

@@ -247,7 +247,7 @@ def test_a_key_sees_the_schedules_of_its_queues(world: World) -> None:
         old, key="k" * 12, permissions=Permission.OPERATE | Permission.READ, queues=Queues(("mail",))
     )
     assert [row["name"] for row in narrow.call(m.Crons).crons] == ["mail"]
-    with pytest.raises(PermissionDenied, match="mail, not default"):
+    with pytest.raises(PermissionDenied, match=r"mail, .* default"):
         set_cron(narrow, "mail")
     with pytest.raises(Conflict):
         set_cron(narrow, "all", task=blank(queue="mail"))
