@@ -105,7 +105,7 @@ class Writes:
         if not is_atomic and not asker.principal.queues.are_all:
             refused = {**refused, **scoped_ids.orphans(self._replica.txn, asker, specs, refused)}
         rest = [] if is_atomic else [raw for place, raw in enumerate(specs) if place not in refused]
-        not_done = NotDone("this task was not submitted because another item in the same atomic batch was rejected")
+        not_done = NotDone("this item was not submitted because another item in the same atomic batch was rejected")
         innocent = [int(SubmitOutcome.NOT_DONE), None, None, to_wire(not_done)]
 
         def reply(answers: Any, index: int) -> m.Message:
