@@ -48,9 +48,9 @@ def test_sigterm_ends_it_with_everything_in_the_store(ground: Ground) -> None:
         ids = [item.id for item in client.submit_many([TaskSpec("t", queue="q") for _ in range(500)])]
         cluster = client.cluster_id
         assert broker.stop() == 0
-        stopped = event(broker, "stopped")["applied"]
+        stopped = event(broker, "broker stopped")["applied"]
         broker.start_ready()
-        assert event(broker, "starts")["applied"] == stopped, "nothing is left to apply from the journal"
+        assert event(broker, "broker started")["applied"] == stopped, "nothing is left to apply from the journal"
         assert [client.get(key).state for key in ids[::100]] == ["pending"] * 5
         assert client.cluster_id == cluster
         # What it applied since is what a leader writes when it begins.
@@ -149,7 +149,7 @@ def test_a_second_broker_on_the_same_folder_is_refused_and_the_first_goes_on(
     broker = shared_broker
     code, text = refused(ground, {"node": {"data_dir": str(broker.data)}})
     assert code == 1
-    assert "another broker runs on it" in text
+    assert "in use by another broker" in text
     assert str(broker.data) in text
     assert "Traceback" not in text
     with Client(broker.address) as client:
@@ -207,7 +207,7 @@ def test_damage_in_the_journal_stops_the_start(ground: Ground) -> None:
     segment.write_bytes(data)
     broker.start()
     assert broker.wait(20) == 1
-    text = broker.log.read_text().split("serves")[-1]
+    text = broker.log.read_text().split("leader is ready")[-1]
     assert segment.name in text
     assert "Traceback" not in text
 
@@ -331,6 +331,12 @@ def test_json_logs_have_context_in_each_line(ground: Ground) -> None:
     broker.start_ready()
     assert broker.stop() == 0
     rows = said(broker)
-    assert [row["event"] for row in rows] == ["starts", "leads", "serves", "stops", "stopped"]
+    assert [row["event"] for row in rows] == [
+        "broker started",
+        "became leader",
+        "leader is ready",
+        "broker stopping",
+        "broker stopped",
+    ]
     assert all(row["node"] == "broker" and row["level"] == "info" and row["timestamp"].endswith("Z") for row in rows)
     assert rows[0]["listen"] == broker.address

@@ -23,7 +23,7 @@ def test_another_signal_ends_the_waiting_and_nothing_else(ground: Ground, again:
         slow.receive(1)
         begun = time.monotonic()
         broker.terminate()
-        eventually("it stops", lambda: "stops" in broker.tail(), broker)
+        eventually("it stops", lambda: "broker stopping" in broker.tail(), broker)
         for _ in range(again):
             broker.terminate()
         assert broker.wait(20) == 0

@@ -162,7 +162,7 @@ def test_a_leader_that_is_stopped_hands_over_first(file: Path) -> None:
         assert client.submit("echo", b"x").outcome == "created"
         shown = client.cluster_status()["cluster"]
     log = leader.log.read_text()
-    handed = re.search(r"hands leadership over .*to=(n\d)", log)
+    handed = re.search(r"transferring leadership .*to=(n\d)", log)
     assert handed, log
     assert (shown["leader"], shown["term"]) == (handed.group(1), term + 1)  # nobody's time ran out
     assert "stopped" in log[handed.end() :]

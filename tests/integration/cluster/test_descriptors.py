@@ -45,4 +45,4 @@ def test_too_few_for_a_broker_are_said_at_its_start(ground: Ground) -> None:
     broker = limited(ground, 40)
     broker.start()
     assert broker.wait(20) == 1
-    assert "raise the limit (ulimit -n" in broker.tail()
+    assert "`ulimit -n`" in broker.tail()

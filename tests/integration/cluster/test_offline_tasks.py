@@ -38,6 +38,6 @@ def test_the_tasks_of_a_directory_are_read_and_it_stays_as_it_is(ground: Ground)
 
 
 def test_what_is_no_data_directory(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="not a data directory"), read_tasks.opened(str(tmp_path / "typo")):
+    with pytest.raises(ConfigError, match="not a tq data directory"), read_tasks.opened(str(tmp_path / "typo")):
         pass
     assert not (tmp_path / "typo").exists()

@@ -36,7 +36,7 @@ def test_a_node_serves_nobody_while_a_peer_belongs_to_another_cluster() -> None:
             id = client.submit("t").id
 
         tried.start()
-        eventually("both nodes wait", lambda: waits(first) and "accepts no tasks" in tried.tail(), first)
+        eventually("both nodes wait", lambda: waits(first) and "cannot accept tasks" in tried.tail(), first)
         for broker in (first, tried):
             assert not broker.ready()
             with Client(broker.address, timeout=0.5) as client, pytest.raises(BrokerUnavailable):

@@ -26,4 +26,4 @@ def test_the_nodes_get_another_secret_without_a_stop(ground: Ground) -> None:
         assert [node["id"] for node in reached if node["reachable"]] == ["n1", "n2", "n3"]
         assert sum(queue.pending_total for queue in client.queues()) == 9
     for node in nodes:
-        assert "refused a node" not in node.log.read_text()
+        assert "peer rejected" not in node.log.read_text()

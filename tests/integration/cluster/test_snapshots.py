@@ -172,7 +172,7 @@ def test_a_node_that_was_down_for_long_catches_up_under_load(nodes: list[Broker]
         eventually("the load goes on", lambda: len(load.ids) > accepted + 10, behind)
     assert snapshot_files(behind, ".whole") == snapshot_files(behind, ".part") == []
     compare(nodes, load)
-    assert all("gave up" not in node.log.read_text() for node in nodes)
+    assert all("failed to create a snapshot" not in node.log.read_text() for node in nodes)
 
 
 def test_its_process_dies_while_it_is_sent(nodes: list[Broker], behind: Broker) -> None:
@@ -189,7 +189,7 @@ def test_its_process_dies_while_it_is_sent(nodes: list[Broker], behind: Broker) 
     behind.start_ready()
     eventually("it has installed it", lambda: statistics(behind)["installed"] == 1, behind)
     if leader_of(nodes) is leader:
-        assert leader.log.read_text().count("offers a snapshot") == 1, "it went on with the same one"
+        assert leader.log.read_text().count("snapshot ready to send") == 1, "it went on with the same one"
     compare(nodes)
 
 

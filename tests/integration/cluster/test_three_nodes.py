@@ -208,7 +208,7 @@ def test_without_a_majority_nothing_is_accepted_no_call_hangs_and_reads_go_on(cl
         }
         for name, call in calls.items():
             assert isinstance(in_time(1, call), TqError), name
-        assert "no majority" in str(in_time(1, calls["submit"])), "that is why, not that this node does not lead"
+        assert "no quorum" in str(in_time(1, calls["submit"])), "that is why, not that this node does not lead"
         assert client.get(kept.id).state == "pending"
         status = client.cluster_status()
         assert [node["reachable"] for node in status["nodes"]] == [True, False, False]
@@ -241,7 +241,9 @@ def test_a_node_that_waits_for_the_others_says_so_at_once(ground: Ground) -> Non
     eventually("it answers", lambda: tq("cluster-status", brokers=nodes[0].address).returncode == 0, nodes[0])
     shown = tq("cluster-status", brokers=nodes[0].address)
     assert "NOT FORMED" in shown.stderr
-    assert re.search(r"n1 waits for n2 \(.*refused\), n3 \(.*refused\) to form the cluster", shown.stderr), shown.stderr
+    assert re.search(r"n1 is waiting for n2 \(.*refused\), n3 \(.*refused\) to form the cluster", shown.stderr), (
+        shown.stderr
+    )
     assert "waiting" in shown.stdout
     assert tq("cluster", "wait-ready", "--within", "1s", brokers=nodes[0].address).returncode == 1
     with Client(nodes[0].address) as client, ThreadPoolExecutor(1) as pool:
@@ -282,7 +284,7 @@ def test_leadership_is_transferred_to_a_node_that_is_named_or_not(cluster: Clust
         assert cluster.leader() is not before
         refused = tq("cluster", "transfer", "n9", brokers=before.address)
         assert refused.returncode == 2
-        assert "one of the other nodes" in refused.stderr
+        assert "one of the other voters" in refused.stderr
         assert client.queues()
 
 

@@ -910,7 +910,7 @@ def test_all_goes_on_when_another_node_is_told_to_lead(kind: Kind, nodes: list[B
                 await client.transfer_leadership("nobody")
             with pytest.raises(InvalidRequest, match="is running"):
                 await client.replace_node(leader.name, None)
-            with pytest.raises(InvalidRequest, match="no node has heard of n4"):
+            with pytest.raises(InvalidRequest, match="cannot add n4: no node with that ID"):
                 await client.add_node("n4")
             with pytest.raises(InvalidRequest, match="at least 3 voters"):
                 await client.remove_node(leader.name)

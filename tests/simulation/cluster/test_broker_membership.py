@@ -195,7 +195,7 @@ def test_what_cannot_be_done_is_refused_in_words() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    with pytest.raises(InvalidRequest, match=r"no node has heard of n4: start its broker"):
+    with pytest.raises(InvalidRequest, match=r"cannot add n4: no node with that ID"):
         change(cluster, "add", "n4")
     with pytest.raises(InvalidRequest, match=r"cannot remove n2: .* at least 3"):
         change(cluster, "remove", "n2")
@@ -288,7 +288,7 @@ def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
     cluster.start("n4")
     cluster.streams.addresses["n4"] = "127.0.0.1:1"
     cluster.run(3_000)
-    with pytest.raises(InvalidRequest, match=r"n4 says that it listens at 127\.0\.0\.1:8004, and n\d cannot reach it"):
+    with pytest.raises(InvalidRequest, match=r"cannot add n4: n\d cannot reach it at 127\.0\.0\.1:8004"):
         change(cluster, "add", "n4")
     assert cluster.broker("n1").node.voting.members == ["n1", "n2", "n3"]
 
@@ -330,7 +330,7 @@ def test_one_that_votes_alone_outlives_a_mistyped_address() -> None:
         cluster.start(name)
     cluster.streams.addresses["n2"] = "127.0.0.1:1"
     cluster.run(3_000)
-    with pytest.raises(InvalidRequest, match=r"n2 says that it listens at 127\.0\.0\.1:8002, and n1 cannot reach it"):
+    with pytest.raises(InvalidRequest, match=r"cannot add n2: n1 cannot reach it at 127\.0\.0\.1:8002"):
         change(cluster, "add", "n2")
     for name in cluster.hosts:
         cluster.kill(name)
@@ -347,7 +347,7 @@ def test_who_cannot_be_reached_by_another_member_stays_outside_as_long_as_that_i
     cluster.arrive("n4")
     cluster.start("n4")
     cluster.run(8_000)
-    with pytest.raises(InvalidRequest, match=rf"and {other} cannot reach it there: no connection in time"):
+    with pytest.raises(InvalidRequest, match=rf"{other} cannot reach it at \S+: no connection in time"):
         change(cluster, "add", "n4")
     (new,) = next(node for node in shown(cluster, leader)["nodes"] if node["id"] == leader)["newcomers"]
     assert (new["reachable"], new["reason"]) == (False, f"no connection in time (from {other})")
@@ -387,7 +387,7 @@ def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
     cluster.arrive("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
-    with pytest.raises(Unsupported, match=f"start {dead}, which cannot be reached"):
+    with pytest.raises(Unsupported, match=f"{dead} cannot be reached"):
         change(cluster, "add", "n4")
     cluster.run(READY_MS)
     change(cluster, "add", "n4")
@@ -447,7 +447,7 @@ def test_a_mistyped_name_is_told_with_those_that_wait() -> None:
     cluster.arrive("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
-    with pytest.raises(InvalidRequest, match=r"no node has heard of m4 \(n4 waits to be added\): start its broker"):
+    with pytest.raises(InvalidRequest, match=r"cannot add m4: .*\(waiting to be added: n4\)"):
         change(cluster, "add", "m4")
 
 
@@ -459,9 +459,7 @@ def test_who_says_the_address_of_another_node_stays_outside() -> None:
     host.configure(PeerEntry("n4", host.config.entry.peer, other.client))
     cluster.start("n4")
     cluster.run(2_000)
-    with pytest.raises(
-        InvalidRequest, match=rf"n4 says that it listens at {other.client}, .* of n2: correct its cluster\.peers"
-    ):
+    with pytest.raises(InvalidRequest, match=rf"cannot add n4: .*{other.client} .* n2\. .*cluster\.peers"):
         change(cluster, "add", "n4")
 
 

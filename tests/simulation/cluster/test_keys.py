@@ -138,7 +138,7 @@ def test_without_a_leader_only_the_file_lets_anybody_in_whom_the_node_does_not_k
     cluster.run(3_000)
     assert Guest(cluster, near, key).call(m.ListTasks, {}).tasks == []
     assert Guest(cluster, near, ADMIN).call(m.Queues).queues == []
-    with pytest.raises(BrokerUnavailable, match="cannot ask the leader"):
+    with pytest.raises(BrokerUnavailable, match="cannot check with the leader"):
         Guest(cluster, near, api_keys.new(cluster.random))
 
 

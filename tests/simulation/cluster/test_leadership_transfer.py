@@ -151,7 +151,7 @@ def test_while_one_is_on_its_way_no_other_can_be_asked_for(cluster: SimCluster) 
     cluster.streams.cut(old, first)
     assert ask(cluster, old, old, first) == {"leader": old, "to": first}
     assert ask(cluster, old, old, None)["to"] == first
-    with pytest.raises(Backpressure, match=f"handed over to {first}"):
+    with pytest.raises(Backpressure, match=f"transfer to {first}"):
         ask(cluster, old, old, second)
     cluster.heal()
     cluster.elect()
@@ -160,17 +160,17 @@ def test_while_one_is_on_its_way_no_other_can_be_asked_for(cluster: SimCluster) 
 def test_a_node_that_should_not_lead_is_refused_with_the_reason(cluster: SimCluster) -> None:
     old = leader(cluster)
     first, second = cluster.followers()
-    with pytest.raises(InvalidRequest, match="one of the other nodes"):
+    with pytest.raises(InvalidRequest, match="one of the other voters"):
         ask(cluster, old, old, "n9")
     cluster.hosts[second].clock.jump_wall_ms(FAR_MS)
     cluster.run(3 * LOOK_MS)
-    with pytest.raises(InvalidRequest, match=f"{second} cannot lead now: its clock is wrong"):
+    with pytest.raises(InvalidRequest, match=f"{second}: its clock"):
         ask(cluster, old, old, second)
     cluster.kill(first)
     cluster.run(200)
-    with pytest.raises(InvalidRequest, match=f"{first} cannot lead now: it cannot be reached"):
+    with pytest.raises(InvalidRequest, match=f"{first}: it is unreachable"):
         ask(cluster, old, old, first)
-    with pytest.raises(InvalidRequest, match="no other node can lead now"):
+    with pytest.raises(InvalidRequest, match="no other voter"):
         ask(cluster, old, old, None)
     with pytest.raises(InvalidRequest):
         ask(cluster, old, old, 7)

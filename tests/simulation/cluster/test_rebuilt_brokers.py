@@ -81,9 +81,7 @@ def test_the_connections_of_the_old_disk_end_and_it_stays_out() -> None:
     leader, lost, other = leader_and_followers(cluster)
     talk = Talk(cluster, leader)
     talk.submit(1)
-    with pytest.raises(
-        InvalidRequest, match="is running with its present data directory: to rebuild it, stop its broker"
-    ):
+    with pytest.raises(InvalidRequest, match="running with its current data directory"):
         talk.call(m.ChangeCluster, "replace", {"node": lost, "incarnation": b"n" * 16})
     node = cluster.broker(leader).node
     node.replace_voter(lost, b"n" * 16)

@@ -97,6 +97,6 @@ def test_the_copy_arrives_though_the_log_grows_and_the_link_is_cut(tmp_path: Pat
             stop.set()
             loading.join()
         log = first.processes[0].log.read_text()
-    assert log.count("offers a snapshot") == 1, log
+    assert log.count("snapshot ready to send") == 1, log
     assert sorted(seen) == seen, "it began again"
     assert re.fullmatch(r"has [\d.]+ of [\d.]+ MiB.*", shown[-1])

@@ -125,7 +125,7 @@ MUTANTS = (
         "a refused relay is not answered: NotLeader is swallowed",
         (
             "broker/forwarding/relay.py",
-            '            raise NotLeader("this node cannot reach the leader; nothing was done", retry_after=0.1)\n',
+            '            raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)\n',
             "            return\n",
         ),
     ),
@@ -184,8 +184,8 @@ MUTANTS = (
         "a new leader serves before it knows what was decided before",
         (
             "broker/leader/leadership.py",
-            '        context.log.info("leads", term=context.node.term)\n',
-            '        context.log.info("leads", term=context.node.term)\n        context.routing.is_serving = True\n',
+            '        context.log.info("became leader", term=context.node.term)\n',
+            '        context.log.info("became leader", term=context.node.term)\n        context.routing.is_serving = True\n',
         ),
     ),
     _broker(

@@ -22,7 +22,7 @@ SETTINGS = {
     "log": {"level": "info", "format": "text"},
 }
 LOG_KEEP_BYTES = 1 << 20  # a few seconds of the run: who is away for longer needs a snapshot
-INSTALLED = "installed a snapshot"
+INSTALLED = "snapshot installed"
 STORE = "store"
 READY_SECONDS_MAX = 60.0
 HEALED_SECONDS_MAX = 20.0

@@ -21,7 +21,7 @@ INVALID_REQUESTS = {
     "unknown backup": (m.Backup, bytes(limits.ID_BYTES)),
     "unknown key operation": (m.Keys, "rename"),
     "unknown key argument": (m.Keys, "revoke", {"name": "ci"}),
-    "unknown cluster operation": (m.ChangeCluster, "split"),
+    "unknown cluster operation": (m.ChangeCluster, "split", {}),
     "transfer to an unknown node": (m.ChangeCluster, "transfer", {"to": "n9"}),
     "transfer without other voters": (m.ChangeCluster, "transfer", {}),
     "add to a single node": (m.ChangeCluster, "add", {"node": "n2"}),

@@ -84,7 +84,7 @@ def test_alone_it_answers_at_once() -> None:
 
 @pytest.mark.parametrize("message", [[ASK], [ANSWER, 1], [7, 1], "x"])
 def test_what_is_no_message_of_ours_stops_the_node(message: object) -> None:
-    with pytest.raises(InternalError, match="n2 .* status message"):
+    with pytest.raises(InternalError, match=r"n2 .* status message"):
         Ring().nodes["n1"].received("n2", cbor.dumps(message))
 
 

@@ -72,7 +72,7 @@ def test_what_was_applied_is_skipped(rig):
 def test_a_gap_stops_the_node(rig):
     rig.applier.apply([rig.submit(1)])
     rig.submit(2)
-    with pytest.raises(AssertionError, match="entry 3 .* entry 1"):
+    with pytest.raises(AssertionError, match=r"entry 3 .* entry 1"):
         rig.applier.apply([rig.submit(3)])
     assert len(rig.applied) == 1
 

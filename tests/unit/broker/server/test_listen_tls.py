@@ -136,7 +136,7 @@ async def test_plain_text_at_a_port_for_tls(signer: Signer) -> None:
         async with serving(signer) as run:
             client = await run.connect(hello=False)
             rid = await client.send(m.Hello, 1, 1, "old")
-            with pytest.raises(Unsupported, match="only TLS.*tqs://"):
+            with pytest.raises(Unsupported, match=r"only TLS.*tqs://"):
                 await client.answer(rid)
             await client.until_closed()
     assert any("only TLS" in line.get("error", "") for line in logs)

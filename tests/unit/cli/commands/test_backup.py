@@ -177,17 +177,17 @@ def broken(whole: bytes) -> dict[str, bytes]:
     middle = len(whole) // 2
     return {
         "is not a tq backup": b"something else",
-        "ends within its header": whole[:15],
-        "header of the backup is damaged": whole[:40] + b"!" + whole[41:],
+        "ends inside its header": whole[:15],
+        "header is corrupt": whole[:40] + b"!" + whole[41:],
         "is incomplete: ": whole[:-1],
-        "is damaged": whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :],
-        "this version of tq reads": whole[:11] + b"\x09" + whole[12:],
+        "is corrupt": whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :],
+        "reads only format": whole[:11] + b"\x09" + whole[12:],
     }
 
 
 def test_a_broken_one_is_told_and_leaves_no_trace(tmp_path: Path, file: Path) -> None:
     config = config_of(tmp_path)
-    for words, data in {**broken(file.read_bytes()), "is damaged, its": file.read_bytes() + b"x"}.items():
+    for words, data in {**broken(file.read_bytes()), "checksum does not match": file.read_bytes() + b"x"}.items():
         bad = tmp_path / "bad"
         bad.write_bytes(data)
         for command in (["backup", "--verify", str(bad)], ["restore", str(bad), "--config", str(config)]):
@@ -207,7 +207,7 @@ def test_a_restored_directory_has_all_tasks_in_line(tmp_path: Path, file: Path) 
         assert [found["state"] for found in read_tasks.tasks(txn, {})] == ["pending"] * 3
     again = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert again.exit_code == 2
-    assert "a restore does not replace data" in again.stderr
+    assert "a restore never overwrites data" in again.stderr
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
@@ -268,7 +268,7 @@ def test_a_clock_that_is_behind_the_backup_is_refused(tmp_path: Path, state: byt
     assert run(Cluster(state), "backup", str(file), now=lambda: later).exit_code == 0
     refused = run(FakeClient(), "restore", str(file), "--config", str(config_of(tmp_path)))
     assert refused.exit_code == 2
-    assert "clock of this machine" in refused.stderr
+    assert "machine's clock" in refused.stderr
 
 
 def test_root_restores_for_the_user_of_the_broker(tmp_path: Path, file: Path, theirs: Path) -> None:
@@ -427,7 +427,7 @@ def test_several_sources_are_directories_of_one_cluster(tmp_path: Path, file: Pa
         _stopped(root)
         begin_joining(RealDisk(str(root)), RealRandom(), "n1", bytes([number]) * 16)
     refused = run(FakeClient(), "restore", *map(str, roots), "--config", str(config))
-    assert "are of different clusters: name the directories of one" in " ".join(refused.stderr.split())
+    assert "belong to different clusters" in " ".join(refused.stderr.split())
     refused = run(FakeClient(), "restore", str(roots[0]), str(file), "--config", str(config))
     assert f"{file} is not a directory" in " ".join(refused.stderr.split())
     assert [path.name for path in (tmp_path / "data").iterdir()] == ["lock"]
@@ -436,7 +436,7 @@ def test_several_sources_are_directories_of_one_cluster(tmp_path: Path, file: Pa
 def test_a_directory_that_is_in_use_or_has_nothing(tmp_path: Path) -> None:
     config, old = config_of(tmp_path), tmp_path / "old"
     old.mkdir()
-    assert "is not a data directory" in run(FakeClient(), "restore", str(old), "--config", str(config)).stderr
+    assert "is not a tq data directory" in run(FakeClient(), "restore", str(old), "--config", str(config)).stderr
     _stopped(old)
     disk = RealDisk(str(old))
     disk.lock()
@@ -455,7 +455,7 @@ def test_a_damaged_log_is_told(tmp_path: Path) -> None:
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert "1 pending" in done.stderr
-    assert "what was accepted later is missing" in " ".join(done.stderr.split())
+    assert "all later changes are missing" in " ".join(done.stderr.split())
 
 
 def test_a_log_that_does_not_continue_the_store_is_told(tmp_path: Path) -> None:
@@ -466,7 +466,7 @@ def test_a_log_that_does_not_continue_the_store_is_told(tmp_path: Path) -> None:
     begin_journal(RealDisk(str(old)), RealRandom(), 50)
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
-    gap = "ends at entry 2, and its log begins behind entry 50: what was accepted later is missing"
+    gap = "ends at entry 2, but its Raft log starts after entry 50"
     assert gap in " ".join(done.stderr.split())
     with pytest.raises(DataDamaged, match=gap), read_tasks.opened(str(old)):
         pass

@@ -31,7 +31,7 @@ def test_nodes_and_clients_take_what_it_makes(tmp_path: Path) -> None:
         tls.client_context(Config(node=NodeSection(listen=f"{host}:7379"), tls=files), warnings.append)
     assert warnings == []
     tls.client_context(Config(node=NodeSection(listen="broker2.example:7379"), tls=files), warnings.append)
-    assert "clients may refuse this node: Hostname mismatch" in warnings[0]
+    assert "clients may reject this node's certificate: Hostname mismatch" in warnings[0]
 
 
 def test_files_are_replaced_only_when_that_is_said(tmp_path: Path) -> None:

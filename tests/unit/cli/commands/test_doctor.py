@@ -150,7 +150,7 @@ def test_what_clients_will_refuse_is_a_finding(machine: Path) -> None:
     found = run(calm(cluster_status=HEALTHY), "doctor", "--config", str(machine / "broker.toml"))
     assert found.exit_code == 1
     assert found.stdout.count("chmod 600") == 1, "once"
-    assert "WRONG broker1: configuration: clients may refuse this node: " in found.stdout
+    assert "WRONG broker1: configuration: clients may reject this node's certificate: " in found.stdout
 
 
 def test_half_a_pair_is_named(machine: Path) -> None:
@@ -158,7 +158,7 @@ def test_half_a_pair_is_named(machine: Path) -> None:
     (machine / "node.pem").write_bytes((machine.with_name("broker2") / "node.pem").read_bytes())
     found = run(calm(cluster_status=HEALTHY), "doctor", "--config", str(machine / "broker.toml"))
     assert found.exit_code == 1
-    assert "key_file does not belong to the certificate in cert_file" in found.stdout
+    assert "key_file does not match the certificate in cert_file" in found.stdout
 
 
 def test_what_was_typed_comes_before_the_files_of_the_node(machine: Path) -> None:
