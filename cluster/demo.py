@@ -1,9 +1,9 @@
-"""``make demo``: a workflow on real processes, while some of them are killed. ``python -m cluster.demo --help``.
+"""The script behind ``make demo``: runs a workflow on real processes while killing some of them.
 
-Three brokers and two workers count the words of the standard library: a task for each file, and one that sums up when
-all of them have ended. Meanwhile a worker and the leading broker are killed with -9, and one file is missing at first.
-In the end the sum is compared with that of a plain loop: equal, or this exits with 1. On a terminal the cluster stays
-up until Ctrl-C, for a look at its page. All processes and files are this run's own, and end with it.
+Three brokers and two workers count the words in Python's standard library, with one task per file and a final task
+that sums the results. The demo kills a worker and the leader with SIGKILL, and one file is missing at first. It exits
+with status 1 if the total differs from that of a plain loop. In a terminal, the cluster keeps running until Ctrl-C so
+that you can explore the web UI. The demo removes all of its processes and files when it exits.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ SETTINGS = {
 SECONDS_MAX = 100.0
 
 WHERE_NEXT = """
-Where to look next:
-  cluster/demo_tasks.py             the tasks that ran: write your own like them
-  tq dev cluster.demo_tasks         a broker, a worker and a page for them, to play with
-  docs/tutorial.md                  from a first task to an application on three nodes
-  make cluster                      three brokers to play with, until Ctrl-C"""
+Next steps:
+  cluster/demo_tasks.py             the tasks in this demo, as a template for your own
+  tq dev cluster.demo_tasks         run them with a broker, a worker and the web UI
+  docs/tutorial.md                  from your first task to a three-node cluster
+  make cluster                      run a local three-node cluster until Ctrl-C"""
 
 
 class DemoFailed(Exception):
@@ -45,7 +45,9 @@ class DemoFailed(Exception):
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m cluster.demo", description=(__doc__ or "").partition("\n\n")[2])
-    parser.add_argument("--files", type=int, default=2_000, metavar="N", help="count so many files at most [2000]")
+    parser.add_argument(
+        "--files", type=int, default=2_000, metavar="N", help="maximum number of files to count (default: 2000)"
+    )
     options = parser.parse_args(argv)
     end_on_sigterm()
     library = Path(sysconfig.get_paths()["stdlib"])
@@ -60,12 +62,12 @@ def main(argv: Sequence[str] | None = None) -> int:
                 print(process.tail(15), file=sys.stderr)
             return 1
         except KeyboardInterrupt:
-            print("\ndemo: interrupted; its processes are ended", file=sys.stderr)
+            print("\ndemo: interrupted, stopping all processes", file=sys.stderr)
             return 130
         print(WHERE_NEXT)
         if sys.stdout.isatty():
             where = demo.page or demo.brokers
-            print(f"\nThe cluster is still up, with all its tasks: {where}\nCtrl-C ends it.", flush=True)
+            print(f"\nThe cluster is still running at {where}\nPress Ctrl-C to stop it.", flush=True)
             with suppress(KeyboardInterrupt):
                 signal.pause()
     return 0
@@ -91,32 +93,30 @@ class Demo:
         for worker in self.workers:
             worker.start()
         with Client(self.brokers) as client, app.use(client):
-            self.say(f"Three brokers keep one queue; {self.leader().name} leads them. Two workers take tasks from it.")
+            self.say(f"Started three brokers and two workers. The leader is {self.leader().name}.")
             self.page = page_of(self.brokers)
             if self.page:
-                self.say(f"Watch them at {self.page}")
+                self.say(f"Web UI: {self.page}")
 
             work = group(count.task(str(path)) for path in files).then(total).submit()
             counted = work.steps[0]
             self.say(
-                f"{len(files):,} files are to be counted, a task for each, and one task sums up when all have ended."
+                f"Submitted {len(files):,} tasks that each count one file, and a final task that sums their results."
             )
 
             self.watch(lambda: client.group(counted.id).members["completed"] > len(files) // 4)
-            self.kill(self.workers[0], "one of the workers. What it had begun is done by others")
+            self.kill(self.workers[0], "a worker. Its unfinished tasks will be retried")
             self.watch(lambda: client.group(counted.id).members["completed"] > len(files) // 2)
-            self.kill(self.leader(), "the broker that leads. The others elect a new leader, and go on")
-            self.say(f"{self.leader().name} leads now.")
+            self.kill(self.leader(), "the leader. The other brokers will elect a new one")
+            self.say(f"The new leader is {self.leader().name}.")
 
             self.watch(lambda: work.status().ended)
             try:
                 work.result()
             except TaskFailed as error:
-                self.say(
-                    f"All but one are counted. It failed three times, and is a dead letter now: {error.remote.message}"
-                )
+                self.say(f"One task failed three times and is in the dead-letter queue: {error.remote.message}")
             files[-1].write_text("print('better late than never')\n")
-            self.say("The file is there now. The dead letter is tried again, nothing else, and then comes the sum:")
+            self.say("Created the missing file. Retrying only the dead task, which then triggers the sum:")
             work.retry()
             found = work.result(timeout=SECONDS_MAX)
 
@@ -125,7 +125,7 @@ class Demo:
         self.say(f"    plain loop  {expected}")
         if found != expected:
             raise DemoFailed("the sums differ")
-        self.say("Equal: no file was lost, and none was counted twice.")
+        self.say("The totals match: no file was lost or counted twice.")
 
     def watch(self, until: Callable[[], bool]) -> None:
         """Tell what the scheduled task reports, until then."""
@@ -136,9 +136,9 @@ class Demo:
                     self.say("    " + report.handle(cron.last_id).result(timeout=SECONDS_MAX))
             for process in (*self.nodes, *self.workers):
                 if not process.alive:
-                    raise DemoFailed(f"{process.name} ended by itself, with {process.exit_code}")
+                    raise DemoFailed(f"{process.name} exited unexpectedly with code {process.exit_code}")
             if time.perf_counter() > self.begun + SECONDS_MAX:
-                raise DemoFailed(f"the work was not done in {SECONDS_MAX:g} s")
+                raise DemoFailed(f"the workflow did not finish within {SECONDS_MAX:g} s")
             pause_while_alive(self.nodes[0])
 
     def kill(self, process: Process, who: str) -> None:
@@ -154,7 +154,7 @@ class Demo:
                 if node.alive and node.leads():
                     return node
             if time.perf_counter() > self.begun + SECONDS_MAX:
-                raise DemoFailed("no broker leads")
+                raise DemoFailed("no leader was elected")
             pause_while_alive(self.nodes[0])
 
     def say(self, text: str) -> None:

@@ -43,4 +43,4 @@ def total(counts: Iterable[Counts]) -> Counts:
 def report() -> str:
     """The cluster submits this each second, and it goes before all that wait."""
     queue = app.client.queues()[0]
-    return f"{queue.completed:,} tasks completed, {queue.running} running, {queue.pending_total:,} waiting"
+    return f"{queue.completed:,} tasks completed, {queue.running} running, {queue.pending_total:,} pending"

@@ -14,47 +14,47 @@ from tq.errors import ConfigError
 
 
 def kill(cluster: Cluster, node: Node) -> str:
-    """kill -9"""
+    """Kill the node with SIGKILL."""
     _signal(node, signal.SIGKILL)
     node.ended(STOP_SECONDS_MAX)
-    return "killed with -9"
+    return "killed with SIGKILL"
 
 
 def stop(cluster: Cluster, node: Node) -> str:
-    """stop it as an operator does (SIGTERM)"""
+    """Stop the node gracefully with SIGTERM."""
     _signal(node, signal.SIGTERM)
     if not node.ended(STOP_SECONDS_MAX):
-        raise UpFailed(f"{node.name} did not end within {STOP_SECONDS_MAX:g} s")
+        raise UpFailed(f"{node.name} did not exit within {STOP_SECONDS_MAX:g} s")
     return "stopped"
 
 
 def start(cluster: Cluster, node: Node) -> str:
-    """start it again"""
+    """Start a stopped node."""
     return f"started (pid {node.start()})"
 
 
 def pause(cluster: Cluster, node: Node) -> str:
-    """let it stand still, as a machine that swaps (SIGSTOP)"""
+    """Freeze the node with SIGSTOP, like a machine that is swapping."""
     _signal(node, signal.SIGSTOP)
     return "paused"
 
 
 def resume(cluster: Cluster, node: Node) -> str:
-    """let it go on after a pause"""
+    """Resume a paused node."""
     _signal(node, signal.SIGCONT)
-    return "goes on"
+    return "resumed"
 
 
 def cut(cluster: Cluster, node: Node) -> str:
-    """cut it off from the other nodes; clients still reach it"""
+    """Partition the node from the other nodes. Clients can still reach it."""
     _cut(cluster, node, True)
-    return "cut off from the other nodes"
+    return "partitioned from the other nodes"
 
 
 def heal(cluster: Cluster, node: Node) -> str:
-    """connect it again after a cut"""
+    """Reconnect a partitioned node."""
     _cut(cluster, node, False)
-    return "connected again"
+    return "reconnected"
 
 
 FAULTS: Mapping[str, Callable[[Cluster, Node], str]] = {
@@ -65,12 +65,12 @@ FAULTS: Mapping[str, Callable[[Cluster, Node], str]] = {
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m cluster.faults", formatter_class=argparse.RawDescriptionHelpFormatter,
-        description="Do something to a node of the cluster that `make cluster` started.",
+        description="Inject a fault into a node of the cluster that `make cluster` started.",
         epilog="\n".join(f"{name:<7} {fault.__doc__}" for name, fault in FAULTS.items()),
     )  # fmt: skip
     parser.add_argument("fault", choices=list(FAULTS))
-    parser.add_argument("node", help="n1, n2 ..., or leader: the one that leads now")
-    parser.add_argument("--file", type=Path, default=spec.THREE, help="which cluster [three.toml]")
+    parser.add_argument("node", help="a node id such as n1, or `leader` for the current leader")
+    parser.add_argument("--file", type=Path, default=spec.THREE, help="cluster definition (default: three.toml)")
     options = parser.parse_args(argv)
     try:
         cluster = Cluster(spec.read(options.file))
@@ -84,16 +84,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _signal(node: Node, number: int) -> None:
     if not node.signal(number):
-        raise UpFailed(f"{node.name} does not run: python -m cluster.faults start {node.name}")
+        raise UpFailed(f"{node.name} is not running. Start it with `python -m cluster.faults start {node.name}`")
 
 
 def _cut(cluster: Cluster, node: Node, is_cut: bool) -> None:
     if not cluster.links.are_used:
         raise UpFailed(
-            "the nodes reach each other directly, so there is nothing to cut: start the cluster with make cluster LINKS=1"
+            "cannot partition nodes that are connected directly. Start the cluster with `make cluster LINKS=1`"
         )
     if cluster.carrier.pid is None:
-        raise UpFailed("the ways between the nodes have ended: make cluster-down, then make cluster LINKS=1")
+        raise UpFailed("the proxy between the nodes has exited. Run `make cluster-down`, then `make cluster LINKS=1`")
     cluster.links.set_cut(node.name, is_cut)
 
 

@@ -47,7 +47,7 @@ class Ways:
         self._thread = threading.Thread(target=trio.run, args=(self._run,), name="ways", daemon=True)
         self._thread.start()
         if not self._started.wait(START_SECONDS_MAX):
-            raise RuntimeError("the thread of the proxies did not start")
+            raise RuntimeError("the proxy thread did not start")
 
     def add(self, source: str, target: str, address: str) -> str:
         """A way to ``address``; returns the address that ``source`` shall dial."""

@@ -76,7 +76,7 @@ class Managed:
         """Its log goes on behind what stands there. Raises UpFailed: it runs already."""
         running = self.pid
         if running is not None:
-            raise UpFailed(f"{self.name} runs already (pid {running})")
+            raise UpFailed(f"{self.name} is already running (pid {running})")
         with self.log.open("ab") as log, signals_held():
             self._child = subprocess.Popen(
                 self._argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
@@ -150,7 +150,7 @@ class Cluster:
             return next(node for node in self.nodes if node.name == self.spec.node(name).id)
         found = [node for node in self.nodes if node.pid is not None and node.role() == "leader"]
         if len(found) != 1:
-            raise UpFailed("no node leads now: name one, or try again in a moment")
+            raise UpFailed("the cluster has no leader at the moment. Specify a node id, or try again")
         return found[0]
 
     @property
@@ -164,7 +164,7 @@ class Cluster:
             if not running:
                 self._prepare(with_links)
             elif self.links.are_used and self.carrier.pid is None:
-                raise UpFailed("the ways between the nodes have ended: make cluster-down first")
+                raise UpFailed("the proxy between the nodes has exited. Run `make cluster-down` first")
             missing = [node for node in self.nodes if node not in running]
             for node in missing:
                 node.start()
@@ -180,7 +180,7 @@ class Cluster:
             self.carrier.start()
             while (ways := self.links.ways()) is None:
                 if self.carrier.pid is None:
-                    raise UpFailed(f"the ways between the nodes have ended:\n{self.carrier.tail()}")
+                    raise UpFailed(f"the proxy between the nodes has exited:\n{self.carrier.tail()}")
                 pause()
         else:
             self.links.forget()
@@ -194,7 +194,7 @@ class Cluster:
             roles = {node.name: node.role() for node in self.nodes}
             for node in started:
                 if node.pid is None:
-                    raise UpFailed(f"{node.name} ended at its start. It said:\n{node.tail()}")
+                    raise UpFailed(f"{node.name} exited during startup. Log output:\n{node.tail()}")
             leader = next((node for node in self.nodes if roles[node.name] == "leader"), None)
             passed = time.perf_counter() - begun
             waiting = [node.name for node in self.nodes if roles[node.name] is None]
@@ -202,7 +202,7 @@ class Cluster:
                 return leader
             if passed > ELECTED_SECONDS_MAX:
                 logs = "\n".join(node.tail() for node in self.nodes)
-                raise UpFailed(f"no leader within {ELECTED_SECONDS_MAX:g} s. The nodes said:\n{logs}")
+                raise UpFailed(f"no leader within {ELECTED_SECONDS_MAX:g} s. Log output:\n{logs}")
             pause()
 
     def stop(self) -> list[str]:
@@ -214,7 +214,7 @@ class Cluster:
                 managed.signal(signal.SIGTERM)
             for managed in running:
                 if not managed.ended(STOP_SECONDS_MAX):
-                    say(f"{managed.name} did not end within {STOP_SECONDS_MAX:g} s: kill -9")
+                    say(f"{managed.name} did not exit within {STOP_SECONDS_MAX:g} s, sending SIGKILL")
         finally:
             for managed in running:
                 managed.signal(signal.SIGKILL)
@@ -236,9 +236,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m cluster.up", description="Start the nodes of a cluster on this machine, and show their logs."
     )
-    parser.add_argument("--file", type=Path, default=spec.THREE, help="which nodes [three.toml]")
+    parser.add_argument("--file", type=Path, default=spec.THREE, help="cluster definition (default: three.toml)")
     parser.add_argument(
-        "--links", action="store_true", help="nodes can be cut off from each other (cluster.faults cut)"
+        "--links",
+        action="store_true",
+        help="connect the nodes through a proxy, so that `cluster.faults cut` can partition them",
     )
     how = parser.add_mutually_exclusive_group()
     how.add_argument("--background", action="store_true", help="return when a leader is elected")
@@ -268,8 +270,8 @@ def background(cluster: Cluster, with_links: bool) -> int:
             cluster.stop()
         raise
     for node in cluster.nodes:
-        how = "started" if node in started else "ran already"
-        waits = "" if node.role() is not None else "; it does not serve yet, see its log"
+        how = "started" if node in started else "already running"
+        waits = "" if node.role() is not None else "; not ready yet, see its log"
         say(f"{node.name} {how} (pid {node.pid}), clients at {node.spec.listen}, log {node.log}{waits}")
     _tell(cluster, leader)
     return 0
@@ -277,14 +279,21 @@ def background(cluster: Cluster, with_links: bool) -> int:
 
 def down(cluster: Cluster) -> int:
     stopped = cluster.stop()
-    say(f"stopped {', '.join(stopped)}; data stays in {cluster.spec.folder}" if stopped else "nothing runs")
+    say(
+        f"stopped {', '.join(stopped)}. The data remains in {cluster.spec.folder}"
+        if stopped
+        else "no nodes are running"
+    )
     return 0
 
 
 def foreground(cluster: Cluster, with_links: bool) -> int:
     if cluster.running:
         names = ", ".join(f"{node.name} (pid {node.pid})" for node in cluster.running)
-        raise UpFailed(f"it runs already: {names}. make cluster-down stops it, make cluster-up starts what is missing")
+        raise UpFailed(
+            f"the cluster is already running: {names}. Stop it with `make cluster-down`, or start its stopped nodes "
+            "with `make cluster-up`"
+        )
     started = cluster.start(with_links=with_links)
     followed = threading.Event()
     follower = threading.Thread(target=follow, args=(cluster.nodes, followed), daemon=True)
@@ -293,11 +302,11 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
         try:
             leader = cluster.wait_elected(started)
         except UpFailed as error:
-            raise UpFailed(str(error).partition(" It said:")[0] + "; see above") from None
+            raise UpFailed(str(error).partition(" Log output:")[0] + " See the log above") from None
         _tell(cluster, leader)
-        say("Ctrl-C stops all of it")
+        say("press Ctrl-C to stop all nodes")
         _watch(cluster)
-        say("all nodes have ended")
+        say("all nodes have exited")
         return 0
     except KeyboardInterrupt:
         say("stopping")
@@ -334,14 +343,14 @@ def _watch(cluster: Cluster) -> None:
         now = {node.name for node in cluster.running}
         for name in sorted(alive - now):
             if now:
-                say(f"{name} has ended, the others go on; start it again: make cluster-up")
+                say(f"{name} has exited, and the other nodes are still running. Restart it with `make cluster-up`")
         for name in sorted(now - alive):
-            say(f"{name} is back")
+            say(f"{name} is running again")
         alive = now
 
 
 def _tell(cluster: Cluster, leader: Node) -> None:
-    say(f"{leader.name} leads. For clients and workers: --brokers {cluster.spec.addresses}")
+    say(f"{leader.name} is the leader. Connect clients and workers with --brokers {cluster.spec.addresses}")
     page = page_of(cluster.spec.addresses)
     if page:
         say(f"web UI at {page}")

@@ -93,7 +93,7 @@ def dialing(access: Access, address: Address, found: Sequence[Place]) -> Dialing
 def _first(found: Sequence[Place]) -> Generator[Wait, list[socket.socket], socket.socket]:
     left = _in_turn(found)
     trying: list[socket.socket] = []
-    failed = OSError("its host name has no address")
+    failed = OSError("the host name resolves to no address")
     try:
         while left or trying:
             if left:
@@ -173,7 +173,7 @@ def wait_here(steps: Dialing, within_ms: int, ear: tuple[int, Callable[[], bool]
         while True:
             left_ms = until_ms - clock.monotonic_ms()
             if left_ms <= 0:
-                raise TimeoutError(f"no connection within {within_ms} ms")
+                raise TimeoutError(f"connection timed out after {within_ms} ms")
             poll = select.poll()
             for sock in wait.reading:
                 poll.register(sock, select.POLLIN)
@@ -186,7 +186,7 @@ def wait_here(steps: Dialing, within_ms: int, ear: tuple[int, Callable[[], bool]
             ]
             if ear is not None and ear[0] in descriptors:
                 if ear[1]():
-                    raise TimeoutError("given up")
+                    raise TimeoutError("the connection attempt was cancelled")
                 if len(descriptors) == 1:
                     continue
             wait = steps.send([sock for sock in (*wait.reading, *wait.writing) if sock.fileno() in descriptors])

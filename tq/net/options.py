@@ -57,16 +57,19 @@ class Access:
             self._key = auth[1]  # of another program, which says it once
         if isinstance(self._key, os.PathLike) and _is_exposed(self._key):
             warnings.warn(
-                f"{os.fspath(self._key)}, the file of the API key, can be read by every user of this machine: chmod 600 it",
+                f"the API key file {os.fspath(self._key)} is accessible to every user of this machine. Restrict it "
+                "with `chmod 600`",
                 stacklevel=3,
             )
         by_address = is_secure(brokers)
         if tls is not None and by_address not in (None, tls):
             raise InvalidRequest.of(
-                "tls", tls, "this contradicts the addresses of the brokers; leave out one of the two"
+                "tls", tls, "it contradicts the scheme (tq:// or tqs://) of the broker addresses. Remove one of the two"
             )
         if tls is False and ca_file is not None:
-            raise InvalidRequest.of("ca_file", os.fspath(ca_file), "is for TLS, but tls=False was given")
+            raise InvalidRequest.of(
+                "ca_file", os.fspath(ca_file), "it requires TLS, but tls=False was given. Remove one of the two"
+            )
         if tls is None:
             tls = by_address
         ca_file = ca_file if ca_file is not None else os.environ.get("TQ_CA_FILE") or None
@@ -85,9 +88,9 @@ class Access:
         try:
             text = user_files.text(key)
         except OSError as error:
-            raise ConfigError(f"the file of the API key, {os.fspath(key)}, cannot be read: {error.strerror}") from error
+            raise ConfigError(f"cannot read the API key file {os.fspath(key)}: {error.strerror}") from error
         except ValueError as error:
-            raise ConfigError(f"the file of the API key, {os.fspath(key)}: {error}") from error
+            raise ConfigError(f"cannot read the API key file {os.fspath(key)}: {error}") from error
         try:
             return ["key", text.strip() if passwords.parse(text) else api_keys.parse_file(text)[0].text]
         except InvalidRequest as error:
@@ -97,8 +100,8 @@ class Access:
         """Before a key is sent in plain text. Raises ConfigError: others could read it."""
         if not self._insecure and not ipaddress.ip_address(sock.getpeername()[0].partition("%")[0]).is_loopback:
             raise ConfigError(
-                f"{show(address)} is another machine, and the API key would be sent there in plain text: write "
-                f"tqs://{show(address)}, or set insecure=True (--insecure) if nobody else can listen on the network"
+                f"the API key would be sent in plain text to {show(address)}, which is another machine. Use "
+                f"tqs://{show(address)} for TLS. On a trusted network, you can set insecure=True (--insecure) instead"
             )
 
 
@@ -132,7 +135,10 @@ def _key_of_addresses(brokers: str | list[str]) -> str | None:
         secret = who.partition(":")[2]
         found.add(secret if key_in(secret) else who.removeprefix(":"))
     if len(found) > 1:
-        raise InvalidRequest("the addresses of the brokers have different API keys", detail={"field": "brokers"})
+        raise InvalidRequest(
+            "the broker addresses contain different API keys. Use the same key in all of them",
+            detail={"field": "brokers"},
+        )
     return found.pop() if found else None
 
 

@@ -13,16 +13,20 @@ from tq.protocol.addresses import Address, show
 from tq.protocol.frames import WEB_TOLD
 from tq.util import user_files
 
-UNKNOWN: Final = "is not signed by a known CA: name the CA certificate of the cluster (ca_file=, TQ_CA_FILE, --ca-file)"
-NO_LINK: Final = f"{UNKNOWN}; if that is done, the intermediate certificate is missing on the broker: it belongs into the file of its certificate"
+UNKNOWN: Final = (
+    "is not signed by a trusted CA. Specify the cluster's CA certificate with ca_file=, TQ_CA_FILE or --ca-file"
+)
+NO_LINK: Final = (
+    f"{UNKNOWN}. If you already did, append the missing intermediate certificate to the broker's certificate file"
+)
 WRONG: Final = {
-    "has expired": "has expired: issue a new one, or correct the clock of this machine",
-    "not yet valid": "is not valid yet: the clock of this machine, or of the one where it was made, is wrong",
-    "mismatch": "is for another host: use a name or address that it covers, or issue a certificate for this one",
+    "has expired": "has expired. Issue a new one, or correct this machine's clock",
+    "not yet valid": "is not valid yet. Check the clocks of this machine and of the machine that issued it",
+    "mismatch": "is for another host. Connect with a name or address that it covers, or issue a certificate for this host",
     "issuer certificate": NO_LINK,
     "self-signed": UNKNOWN,
     "signature failure": UNKNOWN,
-    "purpose": "does not allow use by a server: issue it for server authentication",
+    "purpose": "does not allow server authentication. Issue one that does",
 }
 """What OpenSSL says of a certificate, and what to do."""
 PLAIN: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG")
@@ -45,7 +49,9 @@ class TlsSocket(ssl.SSLSocket):
         except ssl.SSLError as error:
             if error.reason != NODES_ONLY:
                 raise
-            raise ConnectionError("this port is for the brokers among each other: dial the one for clients") from None
+            raise ConnectionError(
+                "this port is for connections between brokers. Connect to the broker's node.listen address instead"
+            ) from None
 
     def send(self, data: Any, flags: int = 0) -> int:
         try:
@@ -80,17 +86,17 @@ def _read(ca_file: str) -> bytes:
     try:
         return user_files.read(ca_file)
     except OSError as error:
-        raise ConfigError(f"{ca_file}, the CA certificate, cannot be read: {error.strerror}") from error
+        raise ConfigError(f"cannot read the CA certificate {ca_file}: {error.strerror}") from error
 
 
 def _context(ca_file: str | None, signers: bytes | None) -> ssl.SSLContext:
     known = None if signers is None else user_files.certificates(signers)
     try:
         if known is not None and not known:
-            raise ssl.SSLError("it is empty")  # which would stand for those that this machine knows
+            raise ssl.SSLError("the file is empty")  # which would stand for those that this machine knows
         context = ssl.create_default_context(cadata=known)
     except ssl.SSLError as error:
-        raise ConfigError(f"{ca_file} contains no PEM certificate") from error
+        raise ConfigError(f"the CA file {ca_file} contains no PEM certificate") from error
     context.sslsocket_class = TlsSocket
     return context
 
@@ -106,7 +112,8 @@ def told(error: ssl.SSLError, address: Address, rest: bytes) -> ConfigError | OS
         return ConfigError(f"{show(address)}: {WEB_TOLD}")
     if error.reason in PLAIN:
         return ConfigError(
-            f"{show(address)} does not use TLS: leave out tqs://, tls= and ca_file= (TQ_CA_FILE), or set clients = true in [tls] "
-            "of the broker, which else asks for TLS only where other machines can reach it"
+            f"{show(address)} does not use TLS. Remove tqs://, tls= and ca_file= (TQ_CA_FILE), or set `clients = "
+            "true` in the broker's [tls] section. By default, a broker uses TLS only on addresses that other "
+            "machines can reach"
         )
-    return OSError(f"the handshake failed ({error.reason or error}); does this broker accept TLS connections?")
+    return OSError(f"the TLS handshake failed ({error.reason or error}). Check that the broker accepts TLS connections")

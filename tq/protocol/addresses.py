@@ -26,7 +26,9 @@ def parse(brokers: str | Iterable[str]) -> list[Address]:
     stand before it, also with a key (``users``). Raises InvalidRequest."""
     found = [parse_one(_cut(text)[1]) for text in _texts(brokers)]
     if not found:
-        raise InvalidRequest.of("brokers", brokers, f'give at least one address, as "127.0.0.1:{limits.PORT_CLIENT}"')
+        raise InvalidRequest.of(
+            "brokers", brokers, f'specify at least one address, such as "127.0.0.1:{limits.PORT_CLIENT}"'
+        )
     return list(dict.fromkeys(found))
 
 
@@ -43,7 +45,7 @@ def is_secure(brokers: str | Iterable[str]) -> bool | None:
     """
     said = {text.partition("://")[0] == "tqs" for text in _texts(brokers) if "://" in text}
     if len(said) > 1:
-        raise InvalidRequest.of("brokers", brokers, "use tqs:// for all of them, or for none")
+        raise InvalidRequest.of("brokers", brokers, "use tqs:// for all addresses or for none")
     return said.pop() if said else None
 
 
@@ -59,7 +61,7 @@ def _cut(text: str) -> tuple[str, str]:
         return "", rest
     who, _at, where = rest.rpartition("@")
     if mark and scheme not in ("tq", "tqs"):
-        raise InvalidRequest.of("brokers", f"{scheme}://{where}", "write tq://HOST:PORT, or tqs:// for TLS")
+        raise InvalidRequest.of("brokers", f"{scheme}://{where}", "the scheme must be tq://, or tqs:// for TLS")
     return who, where.rstrip("/") if mark else where
 
 
@@ -71,7 +73,7 @@ def parse_one(text: str) -> Address:
     if not colon or text.endswith("]"):
         host, port = text, str(limits.PORT_CLIENT)
     if not host or "/" in host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
-        raise InvalidRequest.of("brokers", text, f'write "host:port", for example "127.0.0.1:{limits.PORT_CLIENT}"')
+        raise InvalidRequest.of("brokers", text, f'use the form "host:port", such as "127.0.0.1:{limits.PORT_CLIENT}"')
     return host.strip("[]"), int(port)
 
 

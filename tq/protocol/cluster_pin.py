@@ -77,8 +77,9 @@ class ClusterPin:
             )
         if self.has_several_voters and ALONE in hello.features:
             raise WrongBroker(
-                f"{hello.node} runs alone, on an older copy of its data directory from before its cluster got more "
-                "nodes: stop it. If the copy is to take the place of the cluster, restart this program"
+                f"{hello.node} is running as a single node on an older copy of its data directory, from before its "
+                "cluster grew. Stop that broker. If the copy is meant to replace the cluster, restart this program "
+                "instead"
             )
         self.entry_points |= {address}
         self.is_confirmed |= hello.leader is not None

@@ -58,7 +58,7 @@ def decode(type_: int, body: bytes) -> Message:
             check_values([body], REQUEST_VALUES_MAX)
         fields = loads_shaped(body)
     except ValueError as error:
-        raise ProtocolError(f"the body of {name_of(cls)}: {error}") from error
+        raise ProtocolError(f"cannot decode the body of {name_of(cls)}: {error}") from error
     if fields.__class__ is not list or not fields_min <= len(fields) <= len(checks):
         _refuse_shape(type_, cls, checks, fields_min, fields)
     try:
@@ -96,29 +96,29 @@ def _refuse_shape(type_: int, cls: type[Message], checks: tuple[f.Check, ...], l
     most, name = len(checks), name_of(cls)
     if type_ <= REQUEST_TYPE_MAX and type(fields) is list and len(fields) > most:
         checks[0](fields[0])
-        message = f"{name} has {len(fields)} fields: this broker knows {most} of them"
+        message = f"{name} has {len(fields)} fields, but this broker supports only {most}. Upgrade the broker"
         raise Unsupported(message, detail={"type": type_, "rid": fields[0]})
     names = [field.name for field in attrs.fields(cls)]
     if type(fields) is list and len(fields) < least:
         missing = ", ".join(names[len(fields) : least])
-        raise ProtocolError(f"{name} has {len(fields)} of its fields [{', '.join(names)}]: {missing} missing")
-    shown = f"an array of {len(fields)}" if type(fields) is list else diagnostic(fields)
-    raise ProtocolError(f"the body of {name} is {shown}: it must be an array [{', '.join(names)}]")
+        raise ProtocolError(f"{name} is missing required fields: {missing}. Its fields are [{', '.join(names)}]")
+    shown = f"an array of {len(fields)} items" if type(fields) is list else diagnostic(fields)
+    raise ProtocolError(f"the body of {name} is {shown}: it must be the array [{', '.join(names)}]")
 
 
 def _refuse_unknown(type_: int, body: bytes) -> NoReturn:
     """A request that a later version may know is answered if it has a request id in our manner."""
     if not 0 < type_ <= REQUEST_TYPE_MAX:
-        raise ProtocolError(f"message type {type_:#04x} is not known")
+        raise ProtocolError(f"unknown message type {type_:#04x}")
     try:
         check_values([body], REQUEST_VALUES_MAX)
         fields = loads_shaped(body)
     except ValueError as error:
-        raise ProtocolError(f"the body of message type {type_:#04x}: {error}") from error
+        raise ProtocolError(f"cannot decode the body of message type {type_:#04x}: {error}") from error
     rid = fields[0] if type(fields) is list and fields else None
     if type(rid) is not int or not 0 <= rid <= f.U32_MAX:
         rid = None
-    raise Unsupported(f"request type {type_:#04x} is not known", detail={"type": type_, "rid": rid})
+    raise Unsupported(f"this broker does not support request type {type_:#04x}", detail={"type": type_, "rid": rid})
 
 
 def name_of(cls: type[Message]) -> str:
@@ -175,4 +175,4 @@ MESSAGES: dict[int, type[Message]] = {cls.TYPE: cls for cls in _classes()}
 _READ = {type_: _reading(cls) for type_, cls in MESSAGES.items()}
 _WRITE = {cls: _writing(cls) for cls in MESSAGES.values()}
 
-assert len(MESSAGES) == len(_classes()), "two messages have one number"
+assert len(MESSAGES) == len(_classes()), "two messages have the same type number"

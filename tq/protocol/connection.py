@@ -199,7 +199,10 @@ class _Connection(Generic[EventT]):
             if frame is not None:
                 return self._take(frame[0], frame[1])
             if self.state is State.GREETING and self._reader.counts_its_length:
-                raise ProtocolError("the length of a frame counts its type and its body, not its own four bytes")
+                raise ProtocolError(
+                    "the frame length is 4 bytes too large: it must count the type and the body, but not the length "
+                    "field itself"
+                )
         except ProtocolError:
             self._move(Trigger.MISTAKE)
             raise
@@ -225,7 +228,7 @@ class _Connection(Generic[EventT]):
     def _peer_did(self, trigger: Trigger, what: str) -> None:
         if not self._move(trigger):
             when = "before HELLO" if self.state is State.GREETING else f"while the connection was {self.state.value}"
-            raise ProtocolError(f"{what} came {when}")
+            raise ProtocolError(f"received {what} {when}")
 
     def _we_did(self, trigger: Trigger, message: Message) -> None:
         before = self.state
@@ -246,8 +249,10 @@ class BrokerConnection(_Connection["Message | Refused"]):
     def late_hello(self) -> BrokerUnavailable:
         """Why this connection is left before it began. A client that was only asleep may come again."""
         missing = self._reader.missing
-        came = f"its frame lacks {missing}" if missing else "nothing came"
-        return BrokerUnavailable(f"no whole HELLO within {limits.HELLO_TIMEOUT_MS // 1000} s: {came}", retry_after=0)
+        came = f"the frame is missing {missing}" if missing else "the client sent nothing"
+        return BrokerUnavailable(
+            f"no complete HELLO message arrived within {limits.HELLO_TIMEOUT_MS // 1000} s: {came}", retry_after=0
+        )
 
     def _take(self, type_: int, body: bytes) -> Message | Refused:
         if type_ > REQUEST_TYPE_MAX:
@@ -264,10 +269,13 @@ class BrokerConnection(_Connection["Message | Refused"]):
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
         in_flight = self._in_flight
         if rid in in_flight:
-            raise ProtocolError(f"request id {rid} is in flight already")
+            raise ProtocolError(f"request id {rid} is already in use by a request in flight")
         in_flight[rid] = type_ | REPLY_BIT
         if len(in_flight) > limits.REQUESTS_IN_FLIGHT_MAX:
-            text = f"{limits.REQUESTS_IN_FLIGHT_MAX} requests of this connection are pending; wait for replies"
+            text = (
+                f"this connection has reached the limit of {limits.REQUESTS_IN_FLIGHT_MAX} requests in flight. Wait "
+                "for responses before sending more"
+            )
             return Refused(rid, Backpressure(text, retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000))
         if self.state is not State.OPEN:
             return self._judge(rid, message)
@@ -276,19 +284,24 @@ class BrokerConnection(_Connection["Message | Refused"]):
     def _judge(self, rid: int, message: Message) -> Message | Refused:
         """HELLO, and what comes behind GOAWAY."""
         if self.state is State.LEAVING:
-            return Refused(rid, BrokerUnavailable("this broker is stopping; nothing was done", retry_after=0.2))
+            return Refused(
+                rid, BrokerUnavailable("this broker is shutting down. The request had no effect", retry_after=0.2)
+            )
         assert isinstance(message, m.Hello)
         if not message.version_min <= m.PROTOCOL_VERSION <= message.version_max:
-            wanted = f"{message.version_min} .. {message.version_max}"
+            wanted = f"{message.version_min} to {message.version_max}"
             detail = {"field": "version", "version_min": m.PROTOCOL_VERSION, "version_max": m.PROTOCOL_VERSION}
-            text = f"this broker speaks version {m.PROTOCOL_VERSION} of the protocol, but the client speaks {wanted}"
+            text = (
+                f"this broker supports protocol version {m.PROTOCOL_VERSION}, but the client supports only versions "
+                f"{wanted}"
+            )
             return Refused(rid, Unsupported(text, detail=detail))
         return message
 
     def _refuse(self, type_: int, rid: int | None, error: TqError) -> Refused:
         if rid is not None:
             if rid in self._in_flight:
-                raise ProtocolError(f"request id {rid} is in flight already")
+                raise ProtocolError(f"request id {rid} is already in use by a request in flight")
             self._in_flight[rid] = type_ | REPLY_BIT if type_ in MESSAGES else _ANY_REPLY
         return Refused(rid, error)
 
@@ -304,7 +317,7 @@ class BrokerConnection(_Connection["Message | Refused"]):
         type_ = message.TYPE
         if self.state is State.BROKEN and not (type_ == _ERROR and message.rid is None):  # type: ignore[attr-defined]
             return b""
-        assert type_ > REQUEST_TYPE_MAX, f"a broker does not send {type(message).__name__}"
+        assert type_ > REQUEST_TYPE_MAX, f"a broker must not send {type(message).__name__}"
         data = encode(message)
         if type_ & REPLY_BIT:
             rid: int | None = message.rid  # type: ignore[attr-defined]  # every reply has one
@@ -312,8 +325,8 @@ class BrokerConnection(_Connection["Message | Refused"]):
                 self._we_did(Trigger.FATAL, message)
                 return data
             expected = self._in_flight.pop(rid, None)
-            assert expected is not None, f"{type(message).__name__} answers {rid}, which is not in flight"
-            assert type_ in (expected, _ERROR), f"{type(message).__name__} does not answer a request of {rid}"
+            assert expected is not None, f"{type(message).__name__} responds to request {rid}, which is not in flight"
+            assert type_ in (expected, _ERROR), f"{type(message).__name__} is the wrong response type for request {rid}"
             if self.state is not State.OPEN:
                 trigger = Trigger.REPLY
                 if expected == m.HelloReply.TYPE:
@@ -343,9 +356,9 @@ class ClientConnection(_Connection[Message]):
         if self.state is State.CLOSED or self.state is State.BROKEN:
             return b""
         type_ = message.TYPE
-        assert type_ <= REQUEST_TYPE_MAX, f"a client does not send {type(message).__name__}"
+        assert type_ <= REQUEST_TYPE_MAX, f"a client must not send {type(message).__name__}"
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
-        assert rid not in self._in_flight, f"request id {rid} is in flight"
+        assert rid not in self._in_flight, f"request id {rid} is already in flight"
         data = encode(message)
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
             self._we_did(_trigger_of(type_), message)
@@ -356,20 +369,20 @@ class ClientConnection(_Connection[Message]):
 
     def _take(self, type_: int, body: bytes) -> Message:
         if type_ <= REQUEST_TYPE_MAX:
-            raise ProtocolError(f"a broker sent request type {type_:#04x}")
+            raise ProtocolError(f"the broker sent request type {type_:#04x}, but only clients may send requests")
         message = decode(type_, body)
         if not type_ & REPLY_BIT:
             self._peer_did(_trigger_of(type_), type(message).__name__)
             return message
         rid: int | None = message.rid  # type: ignore[attr-defined]  # every reply has one
         if rid is None:
-            self._peer_did(Trigger.FATAL, "an error without request id")
+            self._peer_did(Trigger.FATAL, "an error without a request id")
             return message
         expected = self._in_flight.pop(rid, None)
         if expected is None:
-            raise ProtocolError(f"{type(message).__name__} answers {rid}, which is not in flight")
+            raise ProtocolError(f"{type(message).__name__} responds to request {rid}, which is not in flight")
         if type_ not in (expected, _ERROR):
-            raise ProtocolError(f"{type(message).__name__} does not answer request {rid}")
+            raise ProtocolError(f"{type(message).__name__} is the wrong response type for request {rid}")
         if self.state is not State.OPEN:
             self._open(expected, message)
         return message
@@ -381,5 +394,7 @@ class ClientConnection(_Connection[Message]):
             if isinstance(message, m.HelloReply):
                 trigger = Trigger.HELLO_REPLY
                 if not self._versions[0] <= message.version <= self._versions[1]:
-                    raise ProtocolError(f"the broker chose version {message.version}, which was not offered")
+                    raise ProtocolError(
+                        f"the broker chose protocol version {message.version}, which this client did not offer"
+                    )
         self._peer_did(trigger, type(message).__name__)

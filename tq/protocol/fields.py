@@ -81,7 +81,7 @@ def whole(least: int = 0, most: int = U63_MAX) -> Kind:
             if type(value) is not int:
                 wrong_kind(field, value, "an integer")
             if not least <= value <= most:
-                raise out_of_bounds(field, value, f"{least} .. {most}")
+                raise out_of_bounds(field, value, f"from {least} to {most}")
 
         return check
 
@@ -93,7 +93,7 @@ def rid(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not int or not 0 <= value <= U32_MAX:
-            wrong_kind(field, value, f"an integer 0 .. {U32_MAX}")
+            wrong_kind(field, value, f"an integer from 0 to {U32_MAX}")
 
     return check
 
@@ -110,9 +110,9 @@ def text(chars_max: int, chars_min: int = 0) -> Kind:
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not str:
-                wrong_kind(field, value, "text")
+                wrong_kind(field, value, "a string")
             if not chars_min <= len(value) <= chars_max:
-                raise out_of_bounds(field, value, f"text of {chars_min} .. {chars_max} characters")
+                raise out_of_bounds(field, value, f"a string of {chars_min} to {chars_max} characters")
 
         return check
 
@@ -125,7 +125,7 @@ def data(bytes_max: int) -> Kind:
             if type(value) is not bytes:
                 wrong_kind(field, value, "a byte string")
             if len(value) > bytes_max:
-                raise out_of_bounds(field, value, f"a byte string of at most {bytes_max:,}")
+                raise out_of_bounds(field, value, f"a byte string of at most {bytes_max:,} bytes")
 
         return check
 
@@ -139,7 +139,7 @@ def id16(field: str) -> Check:
         if type(value) is not bytes:
             wrong_kind(field, value, "a byte string")
         if len(value) != limits.ID_BYTES:
-            raise out_of_bounds(field, value, f"a byte string of {limits.ID_BYTES}")
+            raise out_of_bounds(field, value, f"a byte string of {limits.ID_BYTES} bytes")
 
     return check
 
@@ -184,7 +184,7 @@ def many_data(most: int, each_bytes: int | None = None) -> Kind:
             if set(map(type, value)) != {bytes}:
                 wrong_kind(field, value, "an array of byte strings")
             if each_bytes is not None and set(map(len, value)) != {each_bytes}:
-                raise out_of_bounds(field, value, f"an array of byte strings of {each_bytes}")
+                raise out_of_bounds(field, value, f"an array of byte strings of {each_bytes} bytes each")
 
         return check
 
@@ -198,7 +198,7 @@ def row(*inner: Kind, optional: int = 0) -> Kind:
         checks = [make(f"item {at} of {field}") for at, make in enumerate(inner)]
         most = len(checks)
         least = most - optional
-        bound = f"an array of {most}" if not optional else f"an array of {least} .. {most}"
+        bound = f"an array of {most} items" if not optional else f"an array of {least} to {most} items"
 
         def check(value: Any) -> None:
             if type(value) is not list or not least <= len(value) <= most:
@@ -219,7 +219,7 @@ def number(most: int) -> Kind:
             if type(value) is not int and type(value) is not float:
                 wrong_kind(field, value, "a number")
             if not 0 <= value <= most:  # nor NaN
-                raise out_of_bounds(field, value, f"0 .. {most}")
+                raise out_of_bounds(field, value, f"from 0 to {most}")
 
         return check
 
@@ -235,7 +235,7 @@ def number_or(inner: Kind) -> Kind:
         def check(value: Any) -> None:
             if type(value) is int:
                 if not 0 <= value <= 255:
-                    raise out_of_bounds(field, value, "0 .. 255")
+                    raise out_of_bounds(field, value, "from 0 to 255")
                 return
             check_inner(value)
 
@@ -282,12 +282,14 @@ def flat_map(field: str) -> Check:
             raise out_of_bounds(field, value, f"a map of at most {FLAT_ENTRIES_MAX} entries")
         for key, item in value.items():
             if len(key) > limits.NAME_CHARS_MAX:
-                raise out_of_bounds(f"a key of {field}", key, f"text of at most {limits.NAME_CHARS_MAX} characters")
+                raise out_of_bounds(f"a key of {field}", key, f"a string of at most {limits.NAME_CHARS_MAX} characters")
             kind = type(item)
             if kind is list or kind is dict:
-                raise out_of_bounds(f"{field}.{key}", item, "a number, text, bytes, true, false or null")
+                raise out_of_bounds(f"{field}.{key}", item, "a number, a string, a byte string, a boolean or null")
             if (kind is str or kind is bytes) and len(item) > FLAT_TEXT_CHARS_MAX:
-                raise out_of_bounds(f"{field}.{key}", item, f"text or bytes of at most {FLAT_TEXT_CHARS_MAX}")
+                raise out_of_bounds(
+                    f"{field}.{key}", item, f"a string or byte string with a length of at most {FLAT_TEXT_CHARS_MAX}"
+                )
 
     return check
 
@@ -300,12 +302,12 @@ def task_filter(field: str) -> Check:
     def check(value: Any) -> None:
         if type(value) is dict and None in value.values():
             name = next(name for name, item in value.items() if item is None)
-            raise out_of_bounds(f"{field}.{diagnostic(name)}", None, "a value; leave the field out to ask for any")
+            raise out_of_bounds(f"{field}.{diagnostic(name)}", None, "non-null. Omit the field to match any value")
         if type(value) is dict and type(value.get("state")) is list:
             states = value["state"]
             check_count(f"{field}.state", states, FILTER_STATES_MAX)
             if not set(map(type, states)) <= {str}:
-                wrong_kind(f"{field}.state", states, "text, or an array of texts")
+                wrong_kind(f"{field}.state", states, "a string or an array of strings")
             value = {key: item for key, item in value.items() if key != "state"}
         check_flat(value)
 
@@ -333,7 +335,7 @@ def check_count(field: str, value: Any, most: int) -> None:
         wrong_kind(field, value, "an array")
     if len(value) > most:
         detail = {"field": field, "value": f"{len(value)} items", "bound": f"at most {most}"}
-        raise InvalidRequest(f"{field} has {len(value):,} items: at most {most:,}", detail=detail)
+        raise InvalidRequest(f"{field} has {len(value):,} items, but the limit is {most:,}", detail=detail)
 
 
 # ---- shapes that several messages share ------------------------------------------------------------
@@ -354,9 +356,9 @@ def leases(field: str) -> Check:
 
 def check_lease(field: str, id: Any, fence: Any) -> None:
     if type(id) is not bytes or type(fence) is not int:
-        wrong_kind(f"an item of {field}", [id, fence], "begun by id and fence")
+        wrong_kind(f"an item of {field}", [id, fence], "an array that starts with id and fence")
     if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
-        raise out_of_bounds(f"an item of {field}", [id, fence], "an id of 16 bytes and a fence")
+        raise out_of_bounds(f"an item of {field}", [id, fence], "a 16-byte id and a non-negative 63-bit fence")
 
 
 input_rows = many(
@@ -441,7 +443,7 @@ def outcomes(field: str) -> Check:
             if type(id) is not bytes or type(fence) is not int or type(outcome) is not int:
                 wrong_kind(item_field, item, "[id, fence, outcome, body]")
             if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
-                raise out_of_bounds(item_field, [id, fence], "an id of 16 bytes and a fence")
+                raise out_of_bounds(item_field, [id, fence], "a 16-byte id and a non-negative 63-bit fence")
             if outcome == COMPLETE:
                 _check_result(item_field, body)
             elif outcome == FAIL:
@@ -453,7 +455,7 @@ def outcomes(field: str) -> Check:
             elif outcome == WAIT:
                 check_waiting(body)
             elif outcome not in (RELEASE, CANCELLED, UNSTARTED):
-                raise out_of_bounds(f"the outcome in {item_field}", outcome, "0 .. 7")
+                raise out_of_bounds(f"the outcome in {item_field}", outcome, "from 0 to 7")
             elif body is not None:
                 wrong_kind(f"the body in {item_field}", body, "null for this outcome")
 
@@ -482,7 +484,7 @@ def _check_result(item_field: str, body: Any) -> None:
     if type(body) is not list or len(body) != 2 or type(body[0]) is not str or type(body[1]) is not bytes:
         wrong_kind(f"the result in {item_field}", body, "[content type, bytes]")
     if len(body[0]) > limits.CONTENT_TYPE_CHARS_MAX:
-        bound = f"text of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
+        bound = f"a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
         raise out_of_bounds(f"the content type in {item_field}", body[0], bound)
     if len(body[1]) > limits.RESULT_BYTES_MAX:
         raise PayloadTooLarge.of("result", len(body[1]), limits.RESULT_BYTES_MAX, f"the result in {item_field}")

@@ -20,7 +20,9 @@ _HEAD = struct.Struct(">IB")
 _pack_head = _HEAD.pack
 WEB = b"HTTP"
 """So an answer begins that is meant for browsers."""
-WEB_TOLD = "a web server answers there, perhaps the web UI: clients connect to the address of node.listen"
+WEB_TOLD = (
+    "this address belongs to a web server, probably the tq web UI. Connect to the broker's node.listen address instead"
+)
 _unpack_head = _HEAD.unpack_from
 
 
@@ -34,7 +36,9 @@ def head_of_frame(type_: int, body_bytes: int) -> bytes:
     length = 1 + body_bytes
     if length > limits.FRAME_BYTES_MAX:
         detail = {"field": "frame", "value": length, "bound": limits.FRAME_BYTES_MAX}
-        raise PayloadTooLarge(f"a message has {length:,} bytes: at most {limits.FRAME_BYTES_MAX:,}", detail=detail)
+        raise PayloadTooLarge(
+            f"the message has {length:,} bytes, but the limit is {limits.FRAME_BYTES_MAX:,}", detail=detail
+        )
     return _pack_head(length, type_)
 
 
@@ -113,7 +117,7 @@ class FrameReader:
         """What the frame that has begun still lacks, for people; empty if none has begun."""
         if self._missing_bytes:
             return f"{self._missing_bytes:,} of its {self._missing_bytes + self._came_bytes + 1:,} bytes"
-        return "" if self.is_at_border else "a part of its first five bytes"
+        return "" if self.is_at_border else "part of its 5-byte header"
 
     @property
     def counts_its_length(self) -> bool:
@@ -147,14 +151,16 @@ class FrameReader:
 
     def _check_length(self, length: int) -> None:
         if length == 0:
-            raise ProtocolError("a frame has length 0: it must have at least a type")
+            raise ProtocolError("received a frame of length 0, but a frame must contain at least a type byte")
         if length > self.frame_bytes_max:
             first = length.to_bytes(_LENGTH_BYTES)
             if first == WEB:
                 raise ProtocolError(WEB_TOLD)
             other = _other_protocol(first)
             if other is not None:
-                raise ProtocolError(f"this port speaks the tq protocol, but received {other}", detail={"speaks": other})
+                raise ProtocolError(
+                    f"this port expects the tq protocol, but received {other}", detail={"speaks": other}
+                )
             little = int.from_bytes(length.to_bytes(_LENGTH_BYTES), "little")
-            hint = " (is its length big-endian?)" if 0 < little <= limits.FRAME_HELLO_BYTES_MAX else ""
-            raise ProtocolError(f"a frame has {length:,} bytes: at most {self.frame_bytes_max:,}{hint}")
+            hint = ". The length must be big-endian" if 0 < little <= limits.FRAME_HELLO_BYTES_MAX else ""
+            raise ProtocolError(f"the frame has {length:,} bytes, but the limit is {self.frame_bytes_max:,}{hint}")

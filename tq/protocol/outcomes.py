@@ -19,8 +19,8 @@ ITEM_BYTES: Final = 64  # of an outcome, besides its body
 AWAITED_BYTES: Final = limits.KIB
 """What a task or group counts that an attempt waits for: more than it has, for what the broker does for each."""
 BYTES_MAX: Final = limits.BATCH_BYTES_MAX - limits.KIB * 64  # of items in one request
-CONTENT_TYPE: Final = f"it must be text of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
-CUT: Final = "\n… (cut)"
+CONTENT_TYPE: Final = f"it must be a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
+CUT: Final = "\n… (truncated)"
 TRACE_PARTS: Final = 4  # a quarter of the room is the traceback's, however long the message is
 _CUT: Final = CUT.encode()
 

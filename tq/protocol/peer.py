@@ -53,7 +53,7 @@ def greeted(message: m.Message) -> m.HelloReply:
     if isinstance(message, m.ErrorReply):
         raise from_wire(message.error)
     if not isinstance(message, m.HelloReply):
-        raise Lost("the broker stops")
+        raise Lost("the broker is shutting down")
     return message
 
 
@@ -71,7 +71,7 @@ def heard(connection: ClientConnection, data: bytes) -> Iterator[Any]:
                 raise Lost("the broker closed the connection")
             yield event
     except ProtocolError as error:
-        raise Lost(f"the peer does not speak the tq protocol: {error.message}", error) from error
+        raise Lost(f"the server does not follow the tq protocol: {error.message}", error) from error
 
 
 class Life(enum.Enum):

@@ -104,11 +104,11 @@ class Candidacy:
         last_index, last_term = journal.last_index, journal.last_term
         core.campaign(now_s)
         if core.role is not Role.CANDIDATE:
-            raise InternalError("SyncObj did not campaign when it was told to")
+            raise InternalError("PySyncObj did not become a candidate when asked to start an election")
         asked = [peer for peer, message in core.outbox if message["type"] == "request_vote"]
         core.outbox[:] = [sent for sent in core.outbox if sent[1]["type"] != "request_vote"]
         if sorted(asked) != peers:
-            raise InternalError(f"SyncObj asked {sorted(asked)} for votes, not {peers}")
+            raise InternalError(f"PySyncObj requested votes from {sorted(asked)}, expected {peers}")
         self._held.hold([(peer, RequestVote(core.term, last_index, last_term, transfer)) for peer in peers])
 
     def voted(self, peer: str, term: int, now_s: float) -> None:

@@ -69,7 +69,7 @@ class Committed:
         """Entries again, from ``first`` to before ``end``. They must not be compacted away."""
         self._check()
         if end > self.index + 1:
-            raise InternalError(f"entry {end - 1} is not committed")
+            raise InternalError(f"cannot read entry {end - 1}: it is not committed")
         return [self._entry(index) for index in range(first, end)]
 
     def _entry(self, index: int) -> Entry:
@@ -95,5 +95,7 @@ class Committed:
         try:
             self._incoming.installed()
         except OSError as error:
-            raise StorageFailed(f"removing {installation.path} failed ({error.strerror or error})") from error
+            raise StorageFailed(
+                f"cannot remove the installed snapshot {installation.path}: {error.strerror or error}"
+            ) from error
         self.taken_index = max(self.taken_index, installation.index)

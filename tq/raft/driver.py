@@ -186,7 +186,7 @@ async def run(
             else:
                 await bell.wait(wait_ms / 1000)
         await trio.sleep(_FAILED_S)
-        raise InternalError("a pass of Raft failed, and whoever ran it went on: the node stops")
+        raise InternalError("the node is stopping because a Raft pass failed and its caller suppressed the exception")
     finally:
         node.wake = node.run_now = None
         bell.close()

@@ -54,7 +54,9 @@ class Following:
             self.leader_id, self.term = leader_id, term
             self._begin(commit_index)
         elif self.leader_id != leader_id:
-            raise InternalError(f"{leader_id} leads term {term}, and so does {self.leader_id}")
+            raise InternalError(
+                f"election safety violated: both {leader_id} and {self.leader_id} are leaders of term {term}"
+            )
         elif is_anew:
             self.first_told_index = None
 
@@ -69,10 +71,10 @@ class Following:
         """Raises DataDamaged: the leader was told of entries that are not here."""
         if (self.leader_id, self.term) == (peer, message.term) and self.matched_index < message.index:
             raise DataDamaged(
-                f"this node acknowledged the log up to entry {message.index} to {peer}, leader of term "
-                f"{message.term}, and has it up to {self.matched_index} only: its disk reports syncs that it does "
-                "not do, or the data directory is an old copy. The node stops, and the others continue without it. "
-                f"Give it a reliable disk, and run {REBUILD} there. {KEEP}"
+                f"this node has lost log entries: it acknowledged entry {message.index} to {peer}, the leader of term "
+                f"{message.term}, but its log matches only up to entry {self.matched_index}. Either its disk falsely "
+                "reports syncs, or its data directory is an older copy. The node is stopping, and the other nodes "
+                f"continue without it. Give it a reliable disk and run {REBUILD} on it. {KEEP}"
             )
 
     def append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
@@ -151,9 +153,9 @@ class Following:
 
     def _contradiction(self, index: int, term: int) -> InternalError:
         return InternalError(
-            f"entry {index} has term {self._journal.term_at(index)} here and {term} at {self.leader_id}, which leads term"
-            f" {self.term}, but all up to {self.matched_index} is committed or was matched: this node stops before it makes it"
-            f" worse. {KEEP}"
+            f"this node is stopping because its log contradicts the leader's: entry {index} has term "
+            f"{self._journal.term_at(index)} here and term {term} on {self.leader_id}, the leader of term "
+            f"{self.term}, although entries up to {self.matched_index} were already committed or matched. {KEEP}"
         )
 
     def _first_new(self, message: Append) -> int:

@@ -274,8 +274,8 @@ class Leading:
         progress = self._heard(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
-                f"{peer} acknowledges entry {ack.matched_index} in term {self.term}, but the log of its leader ends at"
-                f" {self._journal.last_index}"
+                f"{peer} acknowledged entry {ack.matched_index} in term {self.term}, but the leader's log ends at "
+                f"entry {self._journal.last_index}"
             )
         if ack.matched_index > progress.match_index:
             progress.match_index = ack.matched_index

@@ -33,7 +33,7 @@ class Transfer:
         """Raises Backpressure while proposals pause."""
         if self.target is not None:
             raise Backpressure(
-                f"leadership is being handed over to {self.target}; nothing was done",
+                f"leadership is being transferred to {self.target}. The request had no effect. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
 

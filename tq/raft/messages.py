@@ -260,19 +260,19 @@ def decode(data: bytes) -> Message:
     try:
         values = cbor.loads_shaped(data)
     except ValueError as error:
-        raise ProtocolError(f"a member sent what is no message: {error}") from error
+        raise ProtocolError(f"a peer sent a Raft message that is not valid CBOR: {error}") from error
     if type(values) is not list or not values or type(values[0]) is not int:
-        raise ProtocolError("a member sent what is no message: not an array that begins with a number")
+        raise ProtocolError("a peer sent a Raft message that is not an array starting with an integer")
     kind = _BY_NUMBER.get(values[0])
     if kind is None:
-        raise ProtocolError(f"a member sent a message of kind {values[0]}, which this version does not know")
+        raise ProtocolError(f"a peer sent a Raft message of unknown kind {values[0]}")
     name = kind.make.__name__
     if len(values) != len(kind.checks) + 1:
-        raise ProtocolError(f"{name} has {len(values) - 1} fields, not {len(kind.checks)}")
+        raise ProtocolError(f"the Raft message {name} has {len(values) - 1} fields, expected {len(kind.checks)}")
     if not kind.is_right(values):
         fields = zip(kind.checks, values[1:], strict=True)
         wrong = next(field for (field, check), value in fields if not check(value))
-        raise ProtocolError(f"{name}: {wrong} is out of bounds or of the wrong kind")
+        raise ProtocolError(f"the field {wrong} of the Raft message {name} is out of range or has the wrong type")
     if kind.make is Append:
         flat = values[-1]
         values[-1] = tuple((flat[at], flat[at + 1]) for at in range(0, len(flat), 2))
@@ -280,5 +280,5 @@ def decode(data: bytes) -> Message:
         try:
             voter_lists.unpack(values[_VOTERS_AT])
         except ValueError as error:
-            raise ProtocolError(f"{name}: voters: {error}") from error
+            raise ProtocolError(f"the field voters of the Raft message {name} is invalid: {error}") from error
     return kind.make(*values[1:])

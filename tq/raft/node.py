@@ -129,10 +129,15 @@ class Node:
         ready_ms: int = limits.FOLLOWER_READY_MS, joins: bool = False, founders: Mapping[str, bytes] | None = None,
     ) -> None:  # fmt: skip
         if not 0 < heartbeat_ms < election_ms[0] <= election_ms[1]:
-            raise InternalError(f"heartbeat {heartbeat_ms} ms, election {election_ms} ms")
+            raise InternalError(
+                f"the heartbeat interval ({heartbeat_ms} ms) must be positive and below the election timeout range "
+                f"{election_ms} ms"
+            )
         pending = pending_id(disk)  # its bytes were compared by who gave them to the store
         if pending is not None and applied_index < pending.index:
-            raise InternalError(f"the store has applied {applied_index}; install {whole_path(pending)} in it first")
+            raise InternalError(
+                f"the store has applied only entry {applied_index}: install the snapshot {whole_path(pending)} first"
+            )
         self.node_id = node_id
         self.journal: Journal = open_journal(
             disk, random, floor_index=applied_index, segment_bytes=segment_bytes, tail_bytes_max=tail_bytes_max,
@@ -327,10 +332,12 @@ class Node:
             NotLeader: nothing was done.
             InvalidRequest: ``target`` is no other member.
         """
-        self._check_leads("ask the leader to hand over")
+        self._check_leads("Send the transfer request to the leader")
         peers = self.voting.peers
         if not peers or not self._leading.progress or (target is not None and target not in peers):
-            raise InvalidRequest.of("target", target, f"one of the other members: {', '.join(peers) or 'none'}")
+            raise InvalidRequest.of(
+                "target", target, f"it must be one of the other voters ({', '.join(peers) or 'there are none'})"
+            )
         target = target or self._leading.furthest(among)
         self._transfer.begin(target, self._clock.monotonic_s())
         self._tick_wanted = True
@@ -346,19 +353,19 @@ class Node:
 
         Raises NotLeader.
         """
-        self._check_leads("ask the leader")
+        self._check_leads("Send the request to the leader")
         self._leading.round += 1
         self._tick_wanted = True
         return self.reads.add(self.committed.index, self._leading.round, self._leading.confirmed_round())
 
     def _check_open(self) -> None:
-        self._check_leads("nothing was done")
+        self._check_leads("The request had no effect")
         self._transfer.check_open()
 
     def _check_leads(self, advice: str) -> None:
         self._check()
         if self.role is not Role.LEADER:
-            raise NotLeader(f"this node does not lead; {advice}", leader=self.leader_id)
+            raise NotLeader(f"this node is not the leader. {advice}", leader=self.leader_id)
 
     # ---- what other members say -------------------------------------------------------------------
 
@@ -401,7 +408,7 @@ class Node:
                 self._take(peer, message)
             self._take_over()
         except OSError as error:
-            raise StorageFailed(f"a snapshot that arrives could not be kept ({error.strerror or error})") from error
+            raise StorageFailed(f"cannot store the incoming snapshot: {error.strerror or error}") from error
         self._in_turn = False
 
     def _is_heard(self, peer: str, message: m.Message, incarnation: bytes | None) -> bool:
@@ -468,7 +475,9 @@ class Node:
     def _hear_leader(self, peer: str, message: m.Append | m.SnapshotPart) -> None:
         """``peer`` leads the present term."""
         if self._core.role is Role.LEADER:
-            raise InternalError(f"{peer} leads term {message.term}, and so does this node")
+            raise InternalError(
+                f"election safety violated: both {peer} and this node are leaders of term {message.term}"
+            )
         is_anew = not self.elections.is_sticky(self._now_s)
         self._following.hear(peer, message.term, self._core.commit_index, is_anew=is_anew)
         self._clocks_ms[peer] = message.wall_ms - round(self._now_s * 1000)
@@ -566,7 +575,7 @@ class Node:
             try:
                 self.tick()
             except OSError as error:
-                raise StorageFailed(f"the snapshot to send could not be read ({error.strerror or error})") from error
+                raise StorageFailed(f"cannot read the outgoing snapshot: {error.strerror or error}") from error
         if self.send is not None:
             for peer, message in self.take_messages():
                 self.send(peer, message)
@@ -620,7 +629,7 @@ class Node:
     def tick(self) -> None:
         """Let SyncObj work: commit what is synced, append what waits, send, campaign if it is time."""
         if not self.may_tick:
-            raise InternalError("a group of one may not tick before its log is synced")
+            raise InternalError("a single voter must not tick before its log is synced")
         self._now_s = now_s = self._clock.monotonic_s()
         is_wanted, self._tick_wanted = self._wants_tick, False
         if self._core.role is Role.LEADER:
@@ -760,7 +769,7 @@ class Node:
             self._take_outbox()
         committed = min(core.commit_index, journal.durable_index)
         if committed < self.committed.index:
-            raise InternalError(f"the commit index went back from {self.committed.index} to {committed}")
+            raise InternalError(f"the commit index decreased from {self.committed.index} to {committed}")
         if committed > self.committed.index:
             self.committed.index = committed
             self._proposals.end_committed(committed)
@@ -783,7 +792,7 @@ class Node:
         """Besides appends and vote requests SyncObj may send votes; a group of one, nothing at all."""
         for peer, message in self._core.outbox:
             if message["type"] != "response_vote" or self.voting.alone:
-                raise InternalError(f"SyncObj sends {message['type']} to {peer}")
+                raise InternalError(f"PySyncObj sent an unexpected {message['type']} message to {peer}")
             self._candidacy.voted(peer, message["term"], self._now_s)
         self._core.outbox.clear()
 
@@ -796,7 +805,9 @@ class Node:
         anew = {id for id, seat in before.items() if id in admitted and admitted[id].incarnation != seat.incarnation}
         if core.role is Role.LEADER:
             if core.peers != self.voting.peers:
-                raise InternalError(f"SyncObj has {core.peers} as other voters, the log {self.voting.peers}")
+                raise InternalError(
+                    f"PySyncObj lists {core.peers} as the other voters, but the log lists {self.voting.peers}"
+                )
             if self._leading.term:
                 self._leading.set_members(self.voting.peers, self.voting.followers, anew, self._now_s)
         else:  # even if the names are the same: behind one there may be another
@@ -840,7 +851,7 @@ class Node:
             case _:
                 role, leader_id = Role.FOLLOWER, None if self._candidacy.leader_missed else self._known_leader()
         if term < self.term:
-            raise InternalError(f"the term went back from {self.term} to {term}")
+            raise InternalError(f"the term decreased from {self.term} to {term}")
         if (role, term, leader_id) == (self.role, self.term, self.leader_id):
             return
         if self.role is Role.LEADER:
@@ -877,7 +888,7 @@ class Node:
         """Entries ``<= index`` are in a durable checkpoint of the store: the log may drop them."""
         self._check()
         if index > self.committed.taken_index:
-            raise InternalError(f"entry {index} was not handed out, so it cannot be in a checkpoint")
+            raise InternalError(f"cannot compact the log up to entry {index}: it has not been applied")
         self._now_s = self._clock.monotonic_s()
         if not self.journal.spares_disk:
             held_index = self._leading.hold_index(self._now_s)
@@ -898,8 +909,8 @@ class Node:
 
     def _check(self) -> None:
         if self._closed:
-            raise InternalError("this node is closed")
+            raise InternalError("this Raft node is closed")
         if self.journal.failure is not None:
             raise StorageFailed(self.journal.failure)
         if self._in_turn:
-            raise InternalError("this node has failed before; it must be started anew")
+            raise InternalError("this Raft node failed earlier and must be restarted")

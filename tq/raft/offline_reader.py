@@ -60,7 +60,9 @@ class StoredLog:
                 try:
                     lists.append(decode(next(self._payloads(index - 1))[1], index))
                 except ValueError as error:
-                    raise DataDamaged(damage_text(path, 0, f"entry {index} has no list of voters: {error}")) from error
+                    raise DataDamaged(
+                        damage_text(path, 0, f"entry {index} has an invalid membership list ({error})")
+                    ) from error
         return Members(self._disk, load_members(self._disk), lists).current
 
     def _add(self, path: str, *, is_last: bool) -> bool:

@@ -26,7 +26,9 @@ class Proposals:
     def add(self, term: int, data: bytes, prefix: bytes) -> tuple[int, int]:
         """Returns the (term, index) it will have. Raises Backpressure, InvalidRequest; nothing was taken then."""
         if is_members(prefix + data[:1]):
-            raise InvalidRequest.of("entry", data[:8], "must not begin with the byte 0xFF, which marks lists of voters")
+            raise InvalidRequest.of(
+                "entry", data[:8], "it must not start with the byte 0xFF, which marks membership lists"
+            )
         return self._add(term, data, prefix + data)
 
     def add_members(self, term: int, payload: bytes) -> tuple[int, int]:
@@ -49,10 +51,10 @@ class Proposals:
     def _add(self, term: int, data: bytes, payload: bytes) -> tuple[int, int]:
         size = len(data)
         if not 1 <= size <= limits.ENTRY_BYTES_MAX:
-            raise InvalidRequest.of("entry", f"{size} bytes", f"1 to {limits.ENTRY_BYTES_MAX} bytes")
+            raise InvalidRequest.of("entry", f"{size} bytes", f"it must have 1 to {limits.ENTRY_BYTES_MAX} bytes")
         if len(self._open) >= limits.RAFT_PROPOSALS_MAX or self._open_bytes + size > limits.RAFT_PROPOSALS_BYTES_MAX:
             raise Backpressure(
-                "the log has as many entries in flight as it can hold",
+                "the leader is overloaded: too many log entries are waiting to be committed. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
         self.waiting.append(payload)

@@ -53,7 +53,10 @@ _ROLES = tuple(Role)
 
 def _check_library() -> None:
     if library.VERSION != VERSION:
-        raise ImportError(f"pysyncobj {library.VERSION} is installed; tq was checked against {VERSION} alone")
+        raise ImportError(
+            f"tq requires pysyncobj {VERSION}, but {library.VERSION} is installed. Run `pip install "
+            f"pysyncobj=={VERSION}`"
+        )
     found = (
         callable(getattr(library, "createJournal", None))
         and callable(getattr(library, "monotonicTime", None))
@@ -61,7 +64,10 @@ def _check_library() -> None:
         and _LAST_APPLIED in library.SyncObj.__init__.__code__.co_names
     )
     if not found:
-        raise ImportError(f"pysyncobj {VERSION} is installed, but it is not the file that tq was checked against")
+        raise ImportError(
+            f"the installed pysyncobj {VERSION} has been modified and lacks internals that tq requires. Run `pip "
+            f"install --force-reinstall pysyncobj=={VERSION}`"
+        )
 
 
 _check_library()
@@ -200,13 +206,15 @@ class Core:
         if self.role is not Role.LEADER:
             return False
         if self._journal.last_index != expected_index:
-            raise InternalError(f"SyncObj appended up to {self._journal.last_index}, not {expected_index}")
+            raise InternalError(
+                f"PySyncObj appended entries up to index {self._journal.last_index}, expected {expected_index}"
+            )
         return True
 
     def campaign(self, now_s: float) -> None:
         """Start an election in a new term, now. Never on a leader: the wish would stay and fire later."""
         if self.role is Role.LEADER:
-            raise InternalError("a leader does not campaign")
+            raise InternalError("cannot start an election: this node is already the leader")
         leader = self._syncobj.getStatus()["leader"]
         self._feed(leader, {"type": "timeout_now", "term": self._syncobj.raftCurrentTerm}, now_s)
         self.tick(now_s)
@@ -224,7 +232,7 @@ class Core:
     def queue(self, payload: bytes) -> None:
         """Have the next tick append ``payload``, if this node leads then; else the tick drops it."""
         if payload[:1] != NO_OP:
-            raise InternalError(f"a proposal has type {payload[:1]!r}, which SyncObj would unpickle")
+            raise InternalError(f"cannot propose an entry of type {payload[:1]!r}: PySyncObj would unpickle it")
         self._syncobj._applyCommand(payload, None)
 
     def change_voters(self, payload: bytes, *, add: str | None, remove: str | None) -> None:
@@ -327,7 +335,7 @@ class _Transport(Transport):  # type: ignore[misc]
             self._outbox.append((node.id, message))
             return True
         if "prevLogIdx" not in message:
-            raise InternalError(f"SyncObj wanted to send a snapshot to {node.id}; that is the node's")
+            raise InternalError(f"PySyncObj tried to send a snapshot to {node.id}, but only tq may send snapshots")
         if not self._on_append(node.id, message):
             self._onNodeDisconnected(node)  # ends SyncObj's loop over what that member lacks
         return True
@@ -366,7 +374,7 @@ class SyncObjLog:
         if command[:1] == _MEMBERSHIP and self._lists:
             command = self._lists.pop(0)
         if command[:1] != NO_OP:
-            raise InternalError(f"entry {idx} has type {command[:1]!r}, which SyncObj would unpickle")
+            raise InternalError(f"cannot append entry {idx} of type {command[:1]!r}: PySyncObj would unpickle it")
         self._journal.append(command, idx, term)
 
     def setRaftCommitIndex(self, index: int) -> None:
@@ -391,13 +399,13 @@ class SyncObjLog:
         pass  # its owner closes it
 
     def clear(self) -> None:
-        raise InternalError("SyncObj wanted to clear the log")
+        raise InternalError("PySyncObj tried to clear the log, but only tq may clear it")
 
     def deleteEntriesFrom(self, position: int) -> None:
-        raise InternalError(f"SyncObj wanted to cut the log at position {position}; that is the node's")
+        raise InternalError(f"PySyncObj tried to truncate the log at position {position}, but only tq may truncate it")
 
     def deleteEntriesTo(self, position: int) -> None:
-        raise InternalError(f"SyncObj wanted to compact the log to position {position}; that is the node's")
+        raise InternalError(f"PySyncObj tried to compact the log to position {position}, but only tq may compact it")
 
 
 def batch(journal: Journal, first: int, count: int) -> int:
@@ -424,7 +432,9 @@ class StoredPayload:
 
     def __getitem__(self, item: slice) -> bytes:
         if (item.start, item.stop) != (None, 1):
-            raise InternalError(f"SyncObj looks into entry {self._index} at {item}")
+            raise InternalError(
+                f"PySyncObj tried to read {item} of entry {self._index}, but may read only its type byte"
+            )
         return NO_OP
 
 

@@ -35,9 +35,11 @@ class SnapshotReceiving:
             is_durable = journal.durable_index >= part.index and journal.durable_term >= part.term
             return _answer(part, part.size, wall_ms, done=True) if is_durable else None
         if self._incoming is None:
-            raise InternalError("a snapshot arrives, and there is no place for it")
+            raise InternalError("received a snapshot, but this node has no snapshot storage")
         if part.size == 0:
-            self._incoming.refusal = "the leader's snapshot is empty: its build of lmdb cannot copy a store"
+            self._incoming.refusal = (
+                "the leader sent an empty snapshot, because its build of lmdb cannot copy an open store"
+            )
             return _answer(part, 0, wall_ms, done=False)
         snapshot_id = SnapshotId(part.index, part.snapshot_term, part.size, part.digest)
         offset = self._incoming.take(snapshot_id, part.offset, part.data)

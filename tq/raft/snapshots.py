@@ -131,9 +131,9 @@ def pending_snapshot(disk: Disk) -> FileSource | None:
         source = FileSource(disk, path, snapshot_id)
         if not source.is_whole():
             source.close()
-            raise DataDamaged(damage_text(path, 0, "the snapshot that was being installed is not whole any more"))
+            raise DataDamaged(damage_text(path, 0, "the snapshot that was being installed does not match its digest"))
     except OSError as error:
-        raise StorageFailed(f"reading {path} failed ({error.strerror or error})") from error
+        raise StorageFailed(f"cannot read the snapshot {path}: {error.strerror or error}") from error
     return source
 
 
@@ -172,7 +172,7 @@ class Incoming:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            self.refusal = f"the disk was full while a snapshot of {snapshot_id.size} bytes arrived"
+            self.refusal = f"the disk filled up while receiving a snapshot of {snapshot_id.size} bytes"
             self._remove(snapshot_id)
             return 0
 
@@ -201,7 +201,10 @@ class Incoming:
         self.refusal = (
             None
             if is_room
-            else f"a snapshot of {snapshot_id.size} bytes needs {need_bytes} bytes, {free_bytes} are free"
+            else (
+                f"a snapshot of {snapshot_id.size} bytes needs {need_bytes} bytes of disk space, but only {free_bytes} "
+                "are free"
+            )
         )
         return is_room
 

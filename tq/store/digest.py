@@ -51,6 +51,8 @@ def state_rows(txn: ReadTxn, table: Table) -> Iterator[list[Pair]]:
     while rows := txn.scan(table, start, None, limit):
         keys = [row[0] for row in rows]
         if keys[0] < start or not all(map(lt, keys, keys[1:])):
-            raise DataDamaged(f"the keys of {table.name} are out of order; use another copy of the data")
+            raise DataDamaged(
+                f"the store is corrupt: the keys of table {table.name} are out of order. Use another copy of the data"
+            )
         start = keys[-1] + b"\0"
         yield [row for row in rows if is_state(table, row[0])] if table is Table.META else rows

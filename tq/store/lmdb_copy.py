@@ -29,8 +29,8 @@ from tq.store.store import CopyFailed, ReaderEnded
 
 PIPE_BYTES = 1 * MIB
 NO_COPIES = (
-    "this build of the Python package lmdb cannot copy a store that is in use: it was built with LMDB_FORCE_SYSTEM "
-    "or LMDB_PURE. Install the wheel from PyPI, which includes a suitable library"
+    "the installed lmdb package cannot copy an open store, because it was built with LMDB_FORCE_SYSTEM or LMDB_PURE. "
+    "Install the lmdb wheel from PyPI instead"
 )
 
 
@@ -73,12 +73,12 @@ class LmdbCopy:
             self._pump.join()
             error, is_whole = self._error, self._is_whole
         if isinstance(error, lmdb.IncompatibleError):  # what was counted is not what was walked
-            raise CopyFailed(f"{self._path} has pages that nothing refers to, so it cannot be copied: {error}")
+            raise CopyFailed(f"cannot copy {self._path}: it contains unreferenced pages ({error})")
         if error is not None:
             self._fail(error)
         if not is_whole:
             raise CopyFailed(
-                f"{self._path} was not copied to its end: {NO_COPIES if _is_unpatched() else 'lmdb failed'}"
+                f"the copy of {self._path} is incomplete: {NO_COPIES if _is_unpatched() else 'lmdb failed'}"
             )
         return b""
 
@@ -108,7 +108,7 @@ class LmdbCopy:
             try:
                 pump.start()
             except RuntimeError as error:
-                raise CopyFailed(f"{self._path} cannot be copied: {error}") from error
+                raise CopyFailed(f"cannot copy {self._path}: {error}") from error
             undo.pop_all()
         self._pipe, self._pump = pipe, pump
 
@@ -131,4 +131,4 @@ def _is_unpatched() -> bool:
 def check_build() -> None:
     """Raises Unsupported if this build of lmdb cannot copy a store that is in use."""
     if _is_unpatched():
-        raise Unsupported(f"a node of several sends its state to others, and {NO_COPIES}")
+        raise Unsupported(f"a cluster node must be able to send snapshots, but {NO_COPIES}")

@@ -94,14 +94,14 @@ def lengthen(file: RealFile, path: str) -> None:
     page_bytes = int.from_bytes(head[META_PAGE_SIZE_AT], sys.byteorder)
     metas = [head, file.read(page_bytes, META_BYTES)]
     if any(len(meta) < META_BYTES or meta[META_MAGIC_AT] != META_MAGIC for meta in metas):
-        raise damaged(path, "it does not begin as an LMDB file")
+        raise damaged(path, "the file has no valid LMDB header")
     last_page = max(int.from_bytes(meta[META_LAST_PAGE_AT], sys.byteorder) for meta in metas)
     need = (last_page + 1) * page_bytes
     if need <= size:
         return
     problem = structure_problem(path)
     if problem is not None or need > size + MAP_GROWTH_BYTES_MAX:
-        raise damaged(path, f"it has {size} bytes and speaks of {need}: {problem}")
+        raise damaged(path, f"the file has {size} bytes, but its header requires {need} ({problem})")
     file.truncate(need)
 
 
@@ -116,13 +116,14 @@ def structure_problem(path: str) -> str | None:
 
 def damaged(path: str, what: str) -> DataDamaged:
     return DataDamaged(
-        f"{path}: {what}. Check a copy of its directory with `python -m lmdb verify DIRECTORY`. If the journal "
-        "beside it begins with entry 1, move this directory away and start: the store is rebuilt from the journal. "
-        "Otherwise run tq cluster rebuild in a cluster, or restore a backup on a single node"
+        f"the store {path} is corrupt: {what}. To inspect it, run `python -m lmdb verify DIRECTORY` on a copy of its "
+        "directory. If the journal in raft/ still starts at entry 1, move the store's directory aside and restart "
+        "the broker, which rebuilds the store from the journal. Otherwise, run `tq cluster rebuild` on a cluster "
+        "node, or restore a backup on a single node"
     )
 
 
 def typed(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed:
     if isinstance(error, DAMAGE):
         return damaged(path, str(error))
-    return StorageFailed(f"{path}: {error}")
+    return StorageFailed(f"cannot access the store {path}: {error}")

@@ -63,12 +63,12 @@ class LmdbIntake:
             number = int.from_bytes(txn.get(STORE_FORMAT_KEY, db=meta) or b"", "big")
             if number != STORE_FORMAT:
                 raise Unsupported(
-                    f"the state that came has store format {number}; this version reads {STORE_FORMAT}: use the"
-                    " version that wrote it, on all nodes"
+                    f"the snapshot has store format {number}, but this version supports only format {STORE_FORMAT}. "
+                    "Run the version of tq that wrote it on all nodes"
                 )
             found = unpack_index(txn.get(APPLIED_INDEX, db=meta))
             if found != applied_index:
-                raise lmdb_file.damaged(real, f"it is the state at index {found}, and should be at {applied_index}")
+                raise lmdb_file.damaged(real, f"the snapshot is at log index {found}, expected {applied_index}")
             cursor = txn.cursor(meta)
             foreign = cursor.set_range(LOCAL_PREFIX)
             while foreign and bytes(cursor.key()).startswith(LOCAL_PREFIX):

@@ -120,7 +120,7 @@ class LmdbTxn:
         except lmdb.Error as error:
             self._fail(error, table, start)
         if rows and rows[-1][0] < start:
-            self._owner.fail(lmdb.CorruptedError(f"the keys of {table.name} are out of order"))
+            self._owner.fail(lmdb.CorruptedError(f"the keys of table {table.name} are out of order"))
         return rows
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
@@ -142,7 +142,7 @@ class LmdbTxn:
         except lmdb.Error as error:
             self._fail(error, table, start)
         if rows and stop is not None and rows[-1][0] >= stop:
-            self._owner.fail(lmdb.CorruptedError(f"the keys of {table.name} are out of order"))
+            self._owner.fail(lmdb.CorruptedError(f"the keys of table {table.name} are out of order"))
         return rows
 
     def count(self, table: Table) -> int:
@@ -268,7 +268,7 @@ class LmdbStore:
             if isinstance(error, lmdb.Error):
                 raise lmdb_file.typed(error, path) from error
             if isinstance(error, OSError):
-                raise StorageFailed(f"{path}: {error.strerror}") from error
+                raise StorageFailed(f"cannot open the store {path}: {error.strerror}") from error
             raise
 
     @property
@@ -285,7 +285,7 @@ class LmdbStore:
 
     def checkpoint(self, applied_index: int) -> None:
         if applied_index < self._index:
-            raise AssertionError(f"applied index fell from {self._index} to {applied_index}")
+            raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
         self._check()
         self._end_readers(until_ms=self._clock.monotonic_ms())
         self._forget_dead_readers()
@@ -301,7 +301,9 @@ class LmdbStore:
         except lmdb.Error as error:
             is_full = self._disk.free_bytes() < limits.MIB  # LMDB calls a write that was cut short an I/O error
             why = "the disk is full" if is_full else error
-            raise self._failed(StorageFailed(f"{self._path}: checkpoint at index {applied_index}: {why}")) from error
+            raise self._failed(
+                StorageFailed(f"cannot write the checkpoint at index {applied_index} to {self._path}: {why}")
+            ) from error
         self._index = applied_index
         self._checkpoints += 1
         self._checkpoint_ms_last = (self._clock.monotonic_s() - start_s) * 1000
@@ -318,7 +320,7 @@ class LmdbStore:
     def grow(self) -> None:
         self._check()
         if self._txn.dirty_bytes:
-            raise AssertionError("grow() with changes open: roll back first")
+            raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
         map_bytes = self._environment.info()["map_size"]
         self._resize(map_bytes + min(map_bytes, MAP_GROWTH_BYTES_MAX))
 
@@ -333,11 +335,15 @@ class LmdbStore:
         """Raises Backpressure."""
         self._check()
         if len(self._readers) >= READERS_MAX:
-            raise Backpressure(f"{READERS_MAX} long reads are open; try again later", retry_after=1)
+            raise Backpressure(
+                f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
+            )
         try:
             return self._environment.begin(write=False)
         except lmdb.ReadersFullError as error:
-            raise Backpressure("other processes read the store; try again later", retry_after=1) from error
+            raise Backpressure(
+                "other processes are using all reader slots of the store. Retry later", retry_after=1
+            ) from error
 
     def _forget(self, reader: LmdbCopy) -> None:
         if reader in self._readers:
@@ -359,7 +365,7 @@ class LmdbStore:
         try:
             intake.move_into(self._directory)
         except OSError as error:
-            raise StorageFailed(f"{self._path}: it could not be replaced: {error.strerror}") from error
+            raise StorageFailed(f"cannot replace the store {self._path} with the snapshot: {error.strerror}") from error
         self._closed = False
         self._open()
 
@@ -404,7 +410,9 @@ class LmdbStore:
 
     def _check(self) -> None:
         if self._failure is not None or self._closed:
-            raise StorageFailed(f"{self._path}: closed{'' if self._failure is None else ' by an earlier error'}")
+            raise StorageFailed(
+                f"the store {self._path} is closed{'' if self._failure is None else ' because of an earlier error'}"
+            )
 
     def _failed(self, failure: DataDamaged | StorageFailed) -> DataDamaged | StorageFailed:
         """Nothing is read or written from now on."""
@@ -422,11 +430,11 @@ class LmdbStore:
     def _check_format(self) -> None:
         found = self._txn.get(Table.META, STORE_FORMAT_KEY)
         if found is None:
-            raise lmdb_file.damaged(self._path, "it has no format number")
+            raise lmdb_file.damaged(self._path, "the format number is missing")
         if (number := int.from_bytes(found, "big")) != STORE_FORMAT:
             raise Unsupported(
-                f"{self._path} has store format {number}; this version reads {STORE_FORMAT}: start the version that"
-                " wrote it"
+                f"{self._path} has store format {number}, but this version supports only format {STORE_FORMAT}. Run "
+                "the version of tq that wrote it"
             )
 
     def _keep_room(self) -> None:
@@ -441,7 +449,7 @@ class LmdbStore:
                 self._file.truncate(need)
         except OSError as error:
             raise self._failed(
-                StorageFailed(f"{self._path}: it cannot be {need} bytes long: {error.strerror}")
+                StorageFailed(f"cannot extend the store {self._path} to {need} bytes: {error.strerror}")
             ) from error
         while self._environment.info()["map_size"] - need < limits.MAP_HEADROOM_BYTES and not self._readers:
             self.grow()
@@ -453,7 +461,7 @@ class LmdbStore:
             self._environment.set_mapsize(map_bytes)
         except lmdb.Error as error:
             raise self._failed(
-                StorageFailed(f"{self._path}: the map cannot grow to {map_bytes} bytes: {error}")
+                StorageFailed(f"cannot grow the memory map of {self._path} to {map_bytes} bytes: {error}")
             ) from error
         self._begin()
 

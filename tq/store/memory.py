@@ -108,7 +108,7 @@ class _Lost(list[_Rows]):
     """Of a store that has failed: nothing is read or written from now on."""
 
     def __getitem__(self, _table: Any) -> NoReturn:
-        raise StorageFailed("the store is closed by an earlier error")
+        raise StorageFailed("the store is closed because of an earlier error")
 
 
 class _MemoryReads:
@@ -264,7 +264,7 @@ class MemoryIntake:
         data = b"".join(self._pieces)
         check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
         if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or unpack_index(body[:8]) != applied_index:
-            raise DataDamaged(f"what arrives is no whole state of index {applied_index}")
+            raise DataDamaged(f"the snapshot is corrupt or is not at log index {applied_index}")
         state = MemoryStore()
         at = 8
         while at < len(body):
@@ -322,7 +322,7 @@ class MemoryStore:
 
     def checkpoint(self, applied_index: int) -> None:
         if applied_index < self._index:
-            raise AssertionError(f"applied index fell from {self._index} to {applied_index}")
+            raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
         self._check()
         self._end_late_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:
@@ -333,7 +333,7 @@ class MemoryStore:
         if self._fails:
             self._failed = True
             self._txn.use(_Lost())
-            raise StorageFailed("the checkpoint failed, as a test asked")
+            raise StorageFailed("the checkpoint failed because a test injected a fault")
         self._settle()
         self._index = applied_index
         self._checkpoints += 1
@@ -357,14 +357,16 @@ class MemoryStore:
     def grow(self) -> None:
         self._check()
         if self._txn.dirty_bytes:
-            raise AssertionError("grow() with changes open: roll back first")
+            raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
         self._txn.puts_until_full = None
         self._end_all_readers()
 
     def copy(self, limit_ms: int) -> MemoryCopy:
         self._check()
         if len(self._readers) >= READERS_MAX:
-            raise Backpressure(f"{READERS_MAX} long reads are open; try again later", retry_after=1)
+            raise Backpressure(
+                f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
+            )
         end_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
         copy = MemoryCopy([_Rows(rows.before()) for rows in self._tables], self._index, end_ms, self._forget)
         self._readers.append(copy)
@@ -380,7 +382,7 @@ class MemoryStore:
 
     def adopt(self, intake: StoreIntake) -> None:
         assert isinstance(intake, MemoryIntake)
-        assert intake.state is not None, "adopt() of an intake that is not finished"
+        assert intake.state is not None, "the snapshot must be finished before it is installed"
         self._check()
         self._end_all_readers()
         if self._between is not None:
@@ -431,7 +433,7 @@ class MemoryStore:
 
     def _check(self) -> None:
         if self._failed or self._closed:
-            raise StorageFailed(f"the store is closed{' by an earlier error' if self._failed else ''}")
+            raise StorageFailed(f"the store is closed{' because of an earlier error' if self._failed else ''}")
 
     # ---- what a test may do to it -----------------------------------------------------------------
 

@@ -50,7 +50,7 @@ class BadKey(ValueError):
     """An empty key, or one of more than ``KEY_BYTES_MAX`` bytes to be written: a bug in who packs keys."""
 
     def __init__(self, table: Table, key: bytes) -> None:
-        super().__init__(f"key of {len(key)} bytes in {table.name}: 1 to {KEY_BYTES_MAX} are possible")
+        super().__init__(f"a key in table {table.name} has {len(key)} bytes, but must have 1 to {KEY_BYTES_MAX}")
 
 
 @frozen

@@ -82,18 +82,18 @@ def test_up_break_and_down(file: Path) -> None:
         task = client.submit("echo", b"kept")
     pids = {node.name: node.pid for node in cluster.nodes}
 
-    assert "killed with -9" in done("faults", file, "kill", "leader")
+    assert "SIGKILL" in done("faults", file, "kill", "leader")
     killed = next(node for node in cluster.nodes if node.pid is None)
     again = done("up", file, "--background")
     assert f"{killed.name} started" in again
-    assert again.count("ran already") == 2
+    assert again.count("already running") == 2
     assert {node.name for node in cluster.nodes if node.pid == pids[node.name]} == set(pids) - {killed.name}
 
     assert "paused" in done("faults", file, "pause", "n1")
     assert psutil.Process(cluster.nodes[0].pid).status() == psutil.STATUS_STOPPED
     assert "stopped n1, n2, n3" in done("up", file, "--down")  # also the one that stands still
     assert all(node.pid is None for node in cluster.nodes)
-    assert "nothing runs" in done("up", file, "--down")
+    assert "no nodes are running" in done("up", file, "--down")
 
     done("up", file, "--background")
     with Client(cluster.spec.addresses) as client:
@@ -105,15 +105,15 @@ def test_foreground_follows_the_logs_until_ctrl_c(file: Path) -> None:
     with out.open("wb") as sink:
         shell = subprocess.Popen([sys.executable, "-m", "cluster.up", "--file", str(file)], cwd=ROOT, stdout=sink)
     try:
-        eventually("it is up", lambda: "Ctrl-C stops" in out.read_text() or shell.poll() is not None)
+        eventually("it is up", lambda: "Ctrl-C" in out.read_text() or shell.poll() is not None)
         second = run("up", file)
         assert second.returncode == 1
-        assert "it runs already" in second.stderr
+        assert "already running" in second.stderr
         assert "make cluster-down" in second.stderr
         done("faults", file, "kill", "n2")
-        eventually("its end is told", lambda: "cluster | n2 has ended, the others go on" in out.read_text())
+        eventually("its end is told", lambda: "cluster | n2 has exited" in out.read_text())
         done("faults", file, "start", "n2")
-        eventually("it is back", lambda: out.read_text().count("cluster | n2 is back") == 1)
+        eventually("it is back", lambda: out.read_text().count("cluster | n2 is running again") == 1)
         eventually("it serves", lambda: nodes_of(file)[1].role() is not None)
         shell.send_signal(signal.SIGINT)
         assert shell.wait(SECONDS_MAX) == 0
@@ -133,7 +133,7 @@ def test_a_port_that_is_taken_is_named_and_nothing_is_left(file: Path) -> None:
         background, foreground = run("up", file, "--background"), run("up", file)
     for result in (background, foreground):
         assert result.returncode == 1
-        assert "n3 ended at its start" in result.stderr
+        assert "n3 exited during startup" in result.stderr
         assert taken in result.stdout + result.stderr
     assert all(node.pid is None for node in nodes_of(file))
 
@@ -171,10 +171,10 @@ def test_a_leader_that_is_stopped_hands_over_first(file: Path) -> None:
 def test_what_cannot_be_done_is_told(file: Path) -> None:
     done("up", file, "--background")
     assert "make cluster LINKS=1" in run("faults", file, "cut", "n1").stderr
-    assert "there is no node n9; there are n1, n2, n3" in run("faults", file, "kill", "n9").stderr
-    assert "runs already" in run("faults", file, "start", "n1").stderr
+    assert "n9. The nodes are n1, n2, n3" in run("faults", file, "kill", "n9").stderr
+    assert "already running" in run("faults", file, "start", "n1").stderr
     done("faults", file, "stop", "n1")
-    assert "does not run" in run("faults", file, "pause", "n1").stderr
+    assert "is not running" in run("faults", file, "pause", "n1").stderr
 
 
 def test_a_pid_that_came_again_is_left_alone(file: Path) -> None:
@@ -203,10 +203,10 @@ def test_status_is_told_by_any_node_also_with_one_down(file: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("folder = 'data'", "nodes: describe each"),
-        ("folder = 'data'\nnode = 1", "node is not a key"),
-        ("nodes = [{}]", "folder: name one"),
-        ("folder = 'data'\nnodes = [{id = 'n1'}]", "nodes: each has id, listen"),
+        ("folder = 'data'", "nodes must have"),
+        ("folder = 'data'\nnode = 1", "unknown key node"),
+        ("nodes = [{}]", "folder must be"),
+        ("folder = 'data'\nnodes = [{id = 'n1'}]", "exactly the keys id, listen"),
         ("folder = [", "cannot read"),
     ],
 )

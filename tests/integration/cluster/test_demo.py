@@ -31,21 +31,21 @@ def test_the_demo_survives_its_kills_and_sums_up() -> None:
     with open(master, encoding="utf-8", newline="") as screen:
         said = ""
         try:
-            while "Ctrl-C ends it" not in said:
+            while "Press Ctrl-C" not in said:
                 said += screen.readline().replace("\r\n", "\n")
         except OSError:  # the end of a terminal
             raise AssertionError(said) from None
-        address = re.search(r"still up, with all its tasks: (.*)\n", said)
+        address = re.search(r"still running at (.*)\n", said)
         assert address is not None, said
         if address[1].startswith("http"):  # else the port of the page is taken
             with urllib.request.urlopen(address[1], timeout=30) as page:
                 assert b"<h1>" in page.read()
         demo.send_signal(signal.SIGINT)
         assert demo.wait(30) == 0
-    leader = re.search(r"kill -9 \d+: (n\d), the broker that leads", said)
+    leader = re.search(r"kill -9 \d+: (n\d), the leader", said)
     assert leader is not None, said
-    assert re.search(rf"(?!{leader[1]})n\d leads now", said), said
-    assert re.search(r"\d tasks completed, \d+ running, \d+ waiting", said), said
+    assert re.search(rf"new leader is (?!{leader[1]})n\d", said), said
+    assert re.search(r"\d tasks completed, \d+ running, \d+ pending", said), said
     assert "No such file or directory" in said
     sums = re.findall(r"  (201 files, .* words)\n", said)
     assert len(sums) == 2, said
@@ -72,7 +72,7 @@ def test_ctrl_c_ends_all_its_processes_and_removes_its_folder(tmp_path: Path) ->
 
 def test_a_worker_that_ends_by_itself_is_a_failure_at_once(ground: Ground) -> None:
     begun = time.monotonic()
-    with pytest.raises(DemoFailed, match=r"worker-\d ended by itself"):
+    with pytest.raises(DemoFailed, match=r"worker-\d exited unexpectedly"):
         Demo(ground, "tests.integration.cluster.no_such_module").run([ROOT / "README.md"])
     assert time.monotonic() - begun < 60
 

@@ -97,7 +97,7 @@ def test_a_node_that_lost_its_log_alone_neither_votes_nor_starts_anew(ground: Gr
     n3.start()
     n2.start()
     assert n2.wait(30) == 1
-    assert "may have lost data that it had confirmed" in n2.tail()
+    assert "corrupt data in" in n2.tail()
     n1.start()
     eventually("two of three have a leader", lambda: n1.leads() or n3.leads(), n1)
     rebuild(n2)

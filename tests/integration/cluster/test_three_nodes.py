@@ -262,11 +262,15 @@ def test_a_node_with_a_new_disk_is_refused(ground: Ground) -> None:
     shutil.rmtree(wiped.data)
     wiped.start()
     others = [node for node in nodes if node is not wiped]
-    eventually("it is told why", lambda: "another data directory" in wiped.log.read_text(), wiped)
+    eventually(
+        "it is told why",
+        lambda: "cannot rejoin the cluster, because its data directory" in wiped.log.read_text(),
+        wiped,
+    )
     assert not wiped.ready()
     told = tq("cluster-status", brokers=wiped.address).stderr
     assert "NOT FORMED" in told
-    assert "another data directory" in told
+    assert "cannot rejoin the cluster, because its data directory" in told
     with Client([node.address for node in others]) as client:
         assert client.submit("echo", b"x").outcome == "created"
 

@@ -213,7 +213,7 @@ def test_the_applied_index_is_in_the_checkpoint(store: Store) -> None:
     assert unpack_index(store.txn.get(META, APPLIED_INDEX)) == store.checkpointed_index == 3
     store.checkpoint(9)  # entries that changed nothing still move it
     assert store.checkpointed_index == 9
-    with pytest.raises(AssertionError, match="fell from 9 to 8"):
+    with pytest.raises(AssertionError, match="from 9 to 8"):
         store.checkpoint(8)
 
 
@@ -249,7 +249,7 @@ def test_growth_keeps_the_rows_and_ends_copies(store: Store) -> None:
     assert store.statistics().readers_ended == 1
     assert store.txn.get(TASKS, b"a") == b"value of a"
     fill(store, TASKS, b"b")
-    with pytest.raises(AssertionError, match="roll back first"):
+    with pytest.raises(AssertionError, match="rollback"):
         store.grow()
     store.checkpoint(2)
     assert store.txn.count(TASKS) == 2

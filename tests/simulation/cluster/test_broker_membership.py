@@ -233,7 +233,7 @@ def test_a_voter_stays_when_the_only_spare_is_down() -> None:
     cluster.kill("n4")
     gone = min({"n1", "n2"} - {cluster.elect()})
     cluster.run_until(lambda: cluster.broker(cluster.elect()).node.is_away("n4"), 15_000, "n4 is silent")
-    refusal = f"{gone} cannot be removed now: n4 would vote instead, and cannot be reached"
+    refusal = f"cannot remove {gone} now: n4 .* cannot be reached"
     with pytest.raises(InvalidRequest, match=refusal):
         change(cluster, "remove", gone)
     with pytest.raises(InvalidRequest, match=refusal):

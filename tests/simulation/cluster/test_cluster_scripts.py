@@ -161,7 +161,7 @@ def test_a_node_whose_disk_was_lost_stays_outside():
     cluster.run(3_000)
     assert host.broker is None, "it votes again under its old name"
     assert host.peers is not None
-    assert "another data directory" in host.peers.refusals[0]
+    assert "cannot rejoin the cluster, because its data directory" in host.peers.refusals[0]
     Talk(cluster, cluster.elect_among(near)).submit(1)
 
 

@@ -363,7 +363,7 @@ def test_a_follower_that_lost_what_it_acknowledged_stops():
     group.start(liar)
     group.run(1_000)
     [failure] = group.members[liar].failures
-    assert "acknowledged the log up to entry" in str(failure)
+    assert "lost log entries" in str(failure)
 
 
 def left_behind(group: SimGroup) -> str:

@@ -74,7 +74,7 @@ def test_families_take_turns(deaf: socket.socket) -> None:
 def test_who_closes_meanwhile_does_not_wait(deaf: socket.socket) -> None:
     ours, theirs = socket.socketpair()
     theirs.send(b"x")
-    with ours, theirs, pytest.raises(TimeoutError, match="given up"):
+    with ours, theirs, pytest.raises(TimeoutError, match="cancelled"):
         wait_here(dialing(Access("here"), ADDRESS, [place(deaf)]), 60_000, (ours.fileno(), lambda: True))
 
 
@@ -85,7 +85,7 @@ def test_a_key_goes_to_no_other_machine_in_plain_text(listener: socket.socket, m
 
     monkeypatch.setattr(socket, "socket", Elsewhere)
     key = api_keys.new(SeededRandom(1)).text
-    with pytest.raises(ConfigError, match=r"plain text: write tqs://broker\.test:7"):
+    with pytest.raises(ConfigError, match=r"plain text.*tqs://broker\.test:7"):
         wait_here(dialing(Access("here", api_key=key), ADDRESS, [place(listener)]), 5_000)
     for access in (Access("here", api_key=key, insecure=True), Access("here")):
         wait_here(dialing(access, ADDRESS, [place(listener)]), 5_000).socket.close()

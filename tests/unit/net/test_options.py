@@ -108,14 +108,14 @@ def test_what_is_wrong_is_told_at_once(tmp_path: Path) -> None:
         Access("a:1", api_key=KEY[:-1] + "x")
     assert KEY[16:-1] not in str(told.value)
     file = tmp_path / "key"
-    with pytest.raises(ConfigError, match="cannot be read: No such file"):
+    with pytest.raises(ConfigError, match=r"cannot read.*No such file"):
         Access("a:1", api_key=file)
     file.write_text("secret")
     with pytest.raises(InvalidRequest, match=r"/key: .* not a tq key"):
         Access("a:1", api_key=file)
     with pytest.raises(ConfigError, match="no PEM certificate"):
         Access("a:1", ca_file=file)
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match="cannot read the CA"):
         Access("a:1", ca_file=tmp_path / "gone")
 
 
@@ -123,7 +123,7 @@ def test_a_file_that_everybody_can_read_is_taken_with_a_warning(tmp_path: Path) 
     file = tmp_path / "ci.key"
     file.write_text(KEY)
     file.chmod(0o644)
-    with pytest.warns(UserWarning, match="every user of this machine: chmod 600"):
+    with pytest.warns(UserWarning, match="`chmod 600`"):
         access = Access("a:1", api_key=file)
     assert access.auth() == ["key", KEY]
     file.chmod(0o640)

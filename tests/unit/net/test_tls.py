@@ -113,10 +113,10 @@ def test_a_key_in_plain_text_on_this_machine(way: Callable[..., None]) -> None:
 @pytest.mark.parametrize(
     ("case", "told"),
     [
-        ("signer", "is not signed by a known CA: name the CA certificate of the cluster"),
-        ("expired", "has expired: issue a new one"),
+        ("signer", "is not signed by a trusted CA.*ca_file="),
+        ("expired", "has expired"),
         ("host", "is for another host"),
-        ("plain", "does not use TLS: leave out tqs://"),
+        ("plain", "does not use TLS.*tqs://"),
     ],
 )
 def test_what_does_not_fit_is_told_at_once(
@@ -144,7 +144,7 @@ def test_the_port_of_a_web_server_is_told_from_a_broker(scheme: str) -> None:
 
         threading.Thread(target=serve, daemon=True).start()
         brokers = f"{scheme}://127.0.0.1:{server.getsockname()[1]}"
-        with Client(brokers, timeout=0.5) as client, pytest.raises(TqError, match="perhaps the web UI") as caught:
+        with Client(brokers, timeout=0.5) as client, pytest.raises(TqError, match="web UI") as caught:
             client.stats()
         assert "is a broker running there" not in str(caught.value)
         server.shutdown(socket.SHUT_RDWR)
@@ -167,7 +167,7 @@ def test_a_signer_that_is_replaced_is_known_from_the_next_connection_on(signer: 
 
 
 def test_heartbeats_say_the_same(signer: Signer, tmp_path: Path) -> None:
-    with FakeBroker(answer, tls=certified(signer)) as broker, pytest.raises(Lost, match="not signed by a known CA"):
+    with FakeBroker(answer, tls=certified(signer)) as broker, pytest.raises(Lost, match="not signed by a trusted CA"):
         Wire(parse_one(broker.address), Access("x", ca_file=Signer(tmp_path).ca_file), "w", 20.0, Names())
 
 
@@ -187,5 +187,5 @@ def test_the_port_of_the_nodes_is_told_from_that_of_clients(signer: Signer) -> N
         client.do_handshake()  # all is well, it thinks
         with pytest.raises(ssl.SSLError, match="did not return a certificate"):
             server.do_handshake()
-        with pytest.raises(ConnectionError, match="dial the one for clients"):
+        with pytest.raises(ConnectionError, match=r"between brokers.*node.listen"):
             client.recv(1)

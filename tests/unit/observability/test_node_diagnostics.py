@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tq.observability.node_diagnostics import headline, problems, standing
-from tq.raft.log.damage_messages import emptied_text
 
 GIB = 1 << 30
+EMPTY_IN_0_3_0 = "n3 has another data directory [...]. If that is lost, run tq cluster add n3; or stop the node"
 DOWN = {"reachable": False, "reason": "Connection refused"}
 
 
@@ -62,7 +62,7 @@ THREE = ("votes", "votes", "votes")
         (cluster(*THREE, n3=DOWN), "node_down", "tq cluster add NODE"),
         (cluster(*THREE, "votes", "votes", n3=DOWN), "node_down", "tq cluster remove n3"),
         (cluster(*THREE, "spare", n3=DOWN), "node_down", "tq cluster remove n3"),
-        (cluster(*THREE, n3={**DOWN, "reason": emptied_text("n3")}), "node_down", "tq cluster add n3"),
+        (cluster(*THREE, n3={**DOWN, "reason": EMPTY_IN_0_3_0}), "node_down", "tq cluster add n3"),
         (cluster(*THREE, "spare", "spare", n3=DOWN, n4={"copy": copy()}), "node_down", "tq cluster remove n3"),
         (cluster(*THREE, "spare", n4=DOWN), "node_down", "tq cluster remove n4"),
         (cluster("votes", "votes"), "even", "tq cluster add NODE"),
@@ -139,8 +139,8 @@ def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
     ("kind", "reason", "command"),
     [
         ("empty", "any wording", "tq cluster add n3"),
-        ("duplicate", emptied_text("n3"), "tq cluster-status"),
-        ("other", emptied_text("n3"), "tq cluster add NODE"),
+        ("duplicate", EMPTY_IN_0_3_0, "tq cluster-status"),
+        ("other", EMPTY_IN_0_3_0, "tq cluster add NODE"),
     ],
 )
 def test_the_kind_of_a_rejection_decides_the_advice(kind: str, reason: str, command: str) -> None:

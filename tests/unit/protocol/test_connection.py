@@ -118,7 +118,7 @@ def test_whole_frames_before_the_end_are_read() -> None:
 
 
 def test_hello_comes_first_and_once() -> None:
-    cases = ((False, m.Ping(1), "PING came before HELLO"), (True, HELLO, "HELLO came while"))
+    cases = ((False, m.Ping(1), "PING before HELLO"), (True, HELLO, "HELLO while"))
     for greeted, message, says in cases:
         broker = Pair(greeted).broker
         broker.receive_data(encode(message))
@@ -255,7 +255,7 @@ def test_our_own_replies_must_match_too() -> None:
 def test_a_reply_that_is_too_large_leaves_the_request_in_flight() -> None:
     pair = Pair()
     pair.ask(m.GetTask(1, ID))
-    with pytest.raises(TqError, match="at most"):
+    with pytest.raises(TqError, match="the limit is"):
         pair.broker.send(m.GetReply(1, 1, {"payload": bytes(limits.FRAME_BYTES_MAX)}))
     assert isinstance(pair.tell(error(1, BrokerUnavailable("too large"))), m.ErrorReply)
 
@@ -390,6 +390,6 @@ def test_a_length_that_counts_itself_is_named_at_once(by_byte: bool) -> None:
         broker.receive_data(piece)
         assert broker.next_event() is NEED_DATA
     broker.receive_data(last)
-    with pytest.raises(ProtocolError, match="not its own four bytes"):
+    with pytest.raises(ProtocolError, match="4 bytes too large"):
         broker.next_event()
     assert broker.state is State.BROKEN

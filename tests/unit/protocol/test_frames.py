@@ -111,7 +111,7 @@ def test_a_length_that_is_little_endian_is_asked_about() -> None:
 
 def test_bound_is_of_type_and_body() -> None:
     assert read([encode_frame(1, bytes(99))], 100) == [(1, bytes(99))]
-    with pytest.raises(ProtocolError, match="at most 100"):
+    with pytest.raises(ProtocolError, match="limit is 100"):
         read([encode_frame(1, bytes(100))], 100)
 
 

@@ -119,7 +119,7 @@ def test_nothing_is_handed_out_before_it_is_synced_here(desk):
 def test_a_conflict_at_what_is_committed_stops_the_node(desk):
     desk.follow(1, 1, commit=3)
     desk.sync()
-    with pytest.raises(InternalError, match="stops before it makes it worse"):
+    with pytest.raises(InternalError, match="contradicts"):
         desk.say("n3", append(2, 1, 0, entries_of(2, 2)))
     assert desk.log == [1, 1]
 
@@ -127,11 +127,11 @@ def test_a_conflict_at_what_is_committed_stops_the_node(desk):
 def test_a_conflict_at_what_this_leader_has_matched_stops_the_node(desk):
     desk.follow(1, 1)
     desk.sync()
-    with pytest.raises(InternalError, match="stops before it makes it worse"):
+    with pytest.raises(InternalError, match="contradicts"):
         desk.say("n2", append(1, 2, 0, entries_of(3, 1)))
     desk = Desk()
     desk.follow(1, 1, term=2)
-    with pytest.raises(InternalError, match="stops before it makes it worse"):
+    with pytest.raises(InternalError, match="contradicts"):
         desk.say("n2", append(2, 2, 1, entries_of(3, 2)))
 
 
@@ -242,11 +242,11 @@ def test_any_message_of_a_higher_term_makes_a_leader_follow(desk, message):
 
 def test_two_leaders_of_a_term_stop_the_node(desk):
     desk.follow(1)
-    with pytest.raises(InternalError, match="n3 leads term 1, and so does n2"):
+    with pytest.raises(InternalError, match=r"election safety.*n3.*n2.*term 1"):
         desk.say("n3", append(1, 1, 0))
     desk = Desk()
     term = desk.lead()
-    with pytest.raises(InternalError, match="so does this node"):
+    with pytest.raises(InternalError, match=r"election safety.*this node"):
         desk.say("n3", append(term, 1, 0))
 
 
@@ -266,7 +266,7 @@ def test_an_entry_that_syncobj_would_unpickle_is_refused_and_nothing_is_done(des
 def test_who_has_lost_what_it_acknowledged_stops(desk):
     desk.follow(1, commit=1)
     desk.say("n2", Lost(1, 2))
-    with pytest.raises(DataDamaged, match="its disk reports syncs that it does not do"):
+    with pytest.raises(DataDamaged, match="lost log entries"):
         desk.say("n2", Lost(1, 3))
 
 

@@ -139,7 +139,7 @@ def test_it_is_no_leader_for_others_until_its_first_entry_is_committed(desk):
 
 def test_who_acknowledges_more_than_there_is_stops_the_leader(desk):
     term = desk.lead()
-    with pytest.raises(InternalError, match="n2 acknowledges entry 9"):
+    with pytest.raises(InternalError, match="n2 acknowledged entry 9"):
         desk.say("n2", ack(term, 9))
 
 

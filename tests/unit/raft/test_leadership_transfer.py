@@ -20,7 +20,7 @@ def test_the_next_leader_is_told_once_it_has_everything_and_proposals_pause_unti
     term = desk.lead()
     desk.propose(b"a")
     assert desk.node.transfer("n2") == "n2"
-    with pytest.raises(Backpressure, match="handed over to n2"):
+    with pytest.raises(Backpressure, match="transferred to n2"):
         desk.node.propose(b"b")
     desk.sync()
     desk.say("n3", ack(term, 3))
@@ -82,7 +82,7 @@ def test_who_cannot_hand_over_says_so(desk):
         desk.node.transfer("n2")
     desk.lead()
     for target in ("n1", "n9", ""):
-        with pytest.raises(InvalidRequest, match="one of the other members: n2, n3"):
+        with pytest.raises(InvalidRequest, match=r"other voters.*n2, n3"):
             desk.node.transfer(target)
     alone = Desk(size=1)
     alone.tick()

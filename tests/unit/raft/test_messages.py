@@ -80,7 +80,7 @@ def test_a_field_of_another_kind_is_refused(message, wrong):
 def test_fields_too_many_or_too_few_are_refused(message):
     values = cbor2.loads(encode(message))
     for other in ([*values, 0], values[:-1]):
-        with pytest.raises(ProtocolError, match="fields, not"):
+        with pytest.raises(ProtocolError, match="fields, expected"):
             decode(cbor2.dumps(other))
     with pytest.raises(ProtocolError):
         decode(encode(message) + b"\x00")
@@ -102,7 +102,7 @@ def test_what_is_no_message_is_refused(data):
     [1, b"\x01"] * (limits.PEER_BATCH_ENTRIES_MAX + 1),
 ], ids=lambda entries: repr(entries)[:30])  # fmt: skip
 def test_entries_are_checked(entries):
-    with pytest.raises(ProtocolError, match="Append: entries"):
+    with pytest.raises(ProtocolError, match=r"entries.*Append"):
         decode(cbor2.dumps([5, 1, 1, 0, 0, 1, 0, 1, entries]))
 
 

@@ -157,9 +157,9 @@ def test_a_bug_stops_the_node():
     node.committed.index = 99
     with pytest.raises(InternalError):
         node.turn()
-    with pytest.raises(InternalError, match="has failed before"):
+    with pytest.raises(InternalError, match="failed earlier"):
         node.turn()
-    with pytest.raises(InternalError, match="has failed before"):
+    with pytest.raises(InternalError, match="failed earlier"):
         node.propose(b"x")
 
 
@@ -188,7 +188,7 @@ def test_what_was_not_handed_out_is_not_compacted():
     node = leader_on(SimDisk())
     node.propose(b"a")
     node.turn()
-    with pytest.raises(InternalError, match="was not handed out"):
+    with pytest.raises(InternalError, match="not been applied"):
         node.compact(3)
 
 
@@ -196,7 +196,7 @@ def test_a_store_ahead_of_the_log_is_damage():
     disk = SimDisk()
     commit(leader_on(disk), b"a")
     disk.crash()
-    with pytest.raises(DataDamaged, match="the log ends at entry 3, but the store has applied 9"):
+    with pytest.raises(DataDamaged, match=r"ends at entry 3.*applied entry 9"):
         node_on(disk, applied=9)
 
 

@@ -53,14 +53,14 @@ def test_the_object_in_use_is_a_plain_syncobj_with_its_own_methods():
 
 def test_another_version_is_refused(monkeypatch):
     monkeypatch.setattr(pysyncobj.syncobj, "VERSION", "0.3.18")
-    with pytest.raises(ImportError, match=r"0\.3\.18 is installed; tq was checked against 0\.3\.17"):
+    with pytest.raises(ImportError, match=r"0\.3\.17.*0\.3\.18"):
         pysyncobj_adapter._check_library()
 
 
 @pytest.mark.parametrize("name", ["createJournal", "monotonicTime"])
 def test_a_missing_name_is_refused(monkeypatch, name):
     monkeypatch.delattr(pysyncobj.syncobj, name)
-    with pytest.raises(ImportError, match="not the file that tq was checked against"):
+    with pytest.raises(ImportError, match="modified"):
         pysyncobj_adapter._check_library()
 
 
@@ -106,7 +106,7 @@ def test_it_counts_itself_before_anything_is_synced():
 def test_a_leader_does_not_campaign():
     core = core_on(journal_on(SimDisk()))
     core.campaign(0.0)
-    with pytest.raises(InternalError, match="a leader does not campaign"):
+    with pytest.raises(InternalError, match="already the leader"):
         core.campaign(0.1)
 
 
@@ -174,7 +174,7 @@ def test_the_log_begins_with_the_base_entry(journal):
     assert isinstance(log[1], StoredEntry)
     payload, index, term = (log[1][part] for part in range(3))
     assert (len(payload), payload[:1], index, term) == (len(content(base + 1)) + 1, NO_OP, base + 1, 3)
-    with pytest.raises(InternalError, match="SyncObj looks into"):
+    with pytest.raises(InternalError, match="type byte"):
         payload[1:]
 
 

@@ -51,7 +51,7 @@ def test_it_never_ticks_over_what_is_not_synced(leader):
     leader.tick()
     assert (leader.journal.last_index, leader.committed.index) == (3, 2)
     assert not leader.may_tick
-    with pytest.raises(InternalError, match="may not tick before its log is synced"):
+    with pytest.raises(InternalError, match="must not tick before its log is synced"):
         leader.tick()
     job = leader.journal.begin_sync()
     assert not leader.may_tick
@@ -67,7 +67,7 @@ def test_it_never_ticks_over_what_is_not_synced(leader):
 
 def test_it_does_not_campaign_over_what_is_not_synced(node):
     node.journal.set_term(4, None)
-    with pytest.raises(InternalError, match="may not tick"):
+    with pytest.raises(InternalError, match="must not tick"):
         node.tick()
 
 
@@ -142,5 +142,5 @@ def test_a_group_has_a_bound():
 
 def test_a_commit_index_that_goes_back_stops_the_node(leader):
     leader.committed.index += 1
-    with pytest.raises(InternalError, match="went back"):
+    with pytest.raises(InternalError, match="commit index decreased"):
         leader.synced()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 
 import attrs
 import pytest
@@ -109,7 +110,7 @@ def test_one_without_room_is_refused_and_taken_when_there_is_room(disk):
     written = disk.steps
     assert incoming.take(id_of(), 1000, DATA[1000:2000]) == 1000
     assert disk.steps == written
-    assert incoming.refusal == "a snapshot of 5120 bytes needs 9240 bytes, 9239 are free"
+    assert re.findall(r"\d+", str(incoming.refusal)) == ["5120", "9240", "9239"]
     disk.fill_after(2 * len(DATA) - 1000)
     assert incoming.take(id_of(), 1000, DATA[1000:]) == len(DATA)
     assert incoming.refusal is None
@@ -128,7 +129,7 @@ def test_a_disk_that_is_full_all_the_same_takes_the_whole_file_with_it(disk, mon
             full = OSError(errno.ENOSPC, "no space left on device")
             patch.setattr(SimFile, "sync", lambda _self: (_ for _ in ()).throw(full))
         assert incoming.take(id_of(), 1000, DATA[1000:]) == 0
-    assert "the disk was full" in str(incoming.refusal)
+    assert "disk filled up" in str(incoming.refusal)
     assert (disk.list(DIRECTORY), incoming.arriving) == ([], None)
     assert incoming.take(id_of(), 0, DATA) == len(DATA)
     assert incoming.finish()
@@ -169,7 +170,7 @@ def test_one_that_rotted_after_it_was_whole_stops_the_node(disk):
     incoming.take(id_of(), 0, DATA)
     incoming.finish()
     disk.rot(incoming.path, 99)
-    with pytest.raises(DataDamaged, match="not whole any more"):
+    with pytest.raises(DataDamaged, match="digest"):
         pending_snapshot(disk)
 
 

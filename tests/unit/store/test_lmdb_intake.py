@@ -122,7 +122,7 @@ def test_nothing_is_left_beside_the_store(
 
 def test_another_format_is_refused(tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]) -> None:
     _, store = open_old()
-    with pytest.raises(Unsupported, match="store format 2; this version reads 1"):
+    with pytest.raises(Unsupported, match=r"format 2.*format 1"):
         filled(store, state(tmp_path / "leader", 2))
     store.close()
 
@@ -133,7 +133,7 @@ def test_a_store_that_could_not_be_replaced_is_closed(
     _, store = open_old()
     intake = filled(store, state(tmp_path / "leader"))
     intake.drop()
-    with pytest.raises(StorageFailed, match="could not be replaced"):
+    with pytest.raises(StorageFailed, match="cannot replace"):
         store.adopt(intake)
     with pytest.raises(StorageFailed, match="closed"):
         store.checkpoint(5)

@@ -95,7 +95,7 @@ def test_another_format_is_refused(filled: Path, open_store: Callable[[], LmdbSt
         meta = environment.open_db(b"meta", create=False)
         with environment.begin(write=True) as txn:
             txn.put(STORE_FORMAT_KEY, (2).to_bytes(4, "big"), db=meta)
-    with pytest.raises(Unsupported, match="store format 2; this version reads 1"):
+    with pytest.raises(Unsupported, match=r"format 2.*format 1"):
         open_store()
 
 
@@ -104,7 +104,7 @@ def test_a_store_without_its_format_or_a_table_is_damaged(filled: Path, open_sto
         jobs, meta = (environment.open_db(name, create=False) for name in (b"jobs", b"meta"))
         with environment.begin(write=True) as txn:
             txn.delete(STORE_FORMAT_KEY, db=meta)
-    with pytest.raises(DataDamaged, match="no format number"):
+    with pytest.raises(DataDamaged, match="format number"):
         open_store()
     with lmdb.open(str(filled.parent), max_dbs=20) as environment:
         jobs = environment.open_db(b"jobs", create=False)
@@ -121,7 +121,7 @@ def test_what_is_no_store_is_refused(filled: Path, open_store: Callable[[], Lmdb
         filled.write_bytes(content)
     with pytest.raises(
         DataDamaged,
-        match=r"data\.mdb: .* rebuilt from the journal\. Otherwise run tq cluster rebuild .* restore a backup",
+        match=r"data\.mdb is corrupt.*from the journal.*`tq cluster rebuild`.*restore a backup",
     ):
         open_store()
 
@@ -142,7 +142,7 @@ def test_a_short_file_is_damage_and_does_not_end_the_process(
 ) -> None:
     whole = filled.stat().st_size // PAGE_BYTES
     os.truncate(filled, (pages if pages > 0 else whole + pages) * PAGE_BYTES)
-    with pytest.raises(DataDamaged, match=r"speaks of \d+: .*beyond EOF"):
+    with pytest.raises(DataDamaged, match=r"requires \d+ .*beyond EOF"):
         open_store()
 
 
@@ -232,7 +232,7 @@ def test_after_damage_the_store_is_closed(filled: Path, open_store: Callable[[],
     with pytest.raises(DataDamaged, match="lmdb verify"):
         state_digest(store.txn)
     for call in (lambda: store.checkpoint(9), store.rollback, store.grow, lambda: store.copy(1_000)):
-        with pytest.raises(StorageFailed, match="closed by an earlier error"):
+        with pytest.raises(StorageFailed, match="earlier error"):
             call()
 
 
@@ -373,7 +373,8 @@ def test_a_full_disk_at_a_checkpoint_stops_the_store_and_leaves_the_last_one(
         [sys.executable, "-c", FULL_DISK, str(data)], capture_output=True, text=True, check=True
     ).stdout.splitlines()
     assert said[0].startswith("failed:")
-    assert "checkpoint at index 2: the disk is full" in said[0]
+    assert "checkpoint at index 2" in said[0]
+    assert "the disk is full" in said[0]
     assert [line.partition(":")[0] for line in said[1:]] == ["refused", "refused", "refused", "checkpointed 1"]
     assert said[3].partition(": ")[2] == said[0].partition(": ")[2], "what is read then says why it cannot be"
     again = open_store()

@@ -40,13 +40,13 @@ def test_power_loss_opens_a_closed_or_failed_store() -> None:
     store.power_loss()
     store.txn.put(TASKS, b"b", b"1")
     store.fail_checkpoint()
-    with pytest.raises(StorageFailed, match="as a test asked"):
+    with pytest.raises(StorageFailed, match="injected"):
         store.checkpoint(2)
     for use in (
         store.rollback, lambda: store.txn.get(TASKS, b"a"), lambda: store.txn.scan(TASKS, b"", None, 9),
         lambda: store.txn.put(TASKS, b"c", b"1"),
     ):  # fmt: skip
-        with pytest.raises(StorageFailed, match="closed by an earlier error"):
+        with pytest.raises(StorageFailed, match="earlier error"):
             use()
     store.power_loss()
     assert store.txn.scan(TASKS, b"", None, 9) == [(b"a", b"1")]

@@ -25,7 +25,7 @@ from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.handshake import secrets_of
-from tq.raft.transport.peer_connection import Ident
+from tq.raft.transport.peer_connection import Ident, Rejection
 from tq.raft.transport.stream import Address
 from tq.raft.transport.tcp import PeerTransport
 from tq.system import Clock, Random
@@ -151,12 +151,12 @@ class Peers:
         unchecked = self._identity.peers_to_check(node.voting.members)
         self._connect([*(entry for entry in self._configured if entry.id in unchecked), *others])
 
-    def _judge(self, ident: Ident) -> str | None:
+    def _judge(self, ident: Ident) -> Rejection | None:
         """A rejected node reconnects every second, so only a new rejection or a new reason is logged."""
-        reason = self._identity.judge(ident)
-        if reason is not None and self.table.refusals.is_new(ident.node_id, reason):
-            self._log.warning("peer rejected", peer=ident.node_id, reason=reason)
-        return reason
+        rejection = self._identity.judge(ident)
+        if rejection is not None and self.table.refusals.is_new(ident.node_id, rejection.message):
+            self._log.warning("peer rejected", peer=ident.node_id, reason=rejection.message)
+        return rejection
 
     def _identity_changed(self) -> None:
         identity = self._identity

@@ -21,7 +21,7 @@ def sealed(magic: bytes, body: bytes) -> bytes:
 def opened(magic: bytes, data: bytes) -> bytes:
     """The body. Raises ValueError."""
     if data[:4] != magic or int.from_bytes(data[4:HEAD_BYTES]) != crc32c(data[HEAD_BYTES:]):
-        raise ValueError("its checksum does not hold")
+        raise ValueError("checksum mismatch")
     return data[HEAD_BYTES:]
 
 

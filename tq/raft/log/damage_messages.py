@@ -5,67 +5,68 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-REBUILD: Final = "tq cluster rebuild"
+REBUILD: Final = "`tq cluster rebuild`"
 """What gets a node of several back that lost its data."""
 
 KEEP: Final = (
-    "Keep its directory until you are sure that the other nodes lost nothing: it may have accepted tasks that they lack"
+    "Keep its data directory until you have verified that the other nodes lost no data, because it may hold tasks "
+    "that they lack"
 )
 """Who is refused, or stops because the others contradict it, may be the last that has them."""
 
+# These two phrases are part of the peer protocol; see ``is_other_cluster``.
+_OTHER_CLUSTER: Final = "belongs to another cluster than"
 _OTHER_DATA: Final = "has data of another cluster"
 
 
 def damage_text(path: str, offset: int, what: str) -> str:
     return (
-        f"{path}, offset {offset}: {what}. The node does not start, because it may have lost data that it had "
-        "confirmed. If it is a single node, restore a backup. In a cluster, the other nodes continue without it: "
-        f"never start it on an older copy of its directory, but run {REBUILD}"
+        f"corrupt data in {path} at offset {offset}: {what}. The node cannot start, because it may have lost writes "
+        f"that it acknowledged. On a single node, restore a backup. In a cluster, run {REBUILD} on this node while "
+        "the other nodes keep running. Never start it from an older copy of its data directory"
     )
 
 
 def others_text(node_id: str, owner: str) -> str:
-    return f'node.id = "{node_id}", but the data directory belongs to "{owner}": use its own directory'
+    return f'node.id is "{node_id}", but the data directory belongs to node "{owner}". Correct node.id or node.data_dir'
 
 
 def forgotten_text(path: str) -> str:
     return (
-        f"{path}/ is missing or empty, although this node has had a log there. The node does not start, because it may "
-        "have lost data that it had confirmed. Put the latest directory back. If it is lost and this is a single node, "
-        f"move the data directory aside, then restore a backup or start without data. In a cluster, run {REBUILD}"
+        f"the Raft log in {path}/ is missing or empty, but this node had one before. The node cannot start, because "
+        "it may have lost writes that it acknowledged. Put the latest data directory back. If it is lost, run "
+        f"{REBUILD} on a cluster node. On a single node, move the data directory aside, then restore a backup or "
+        "start without data"
     )
 
 
 def lost_text(node_id: str) -> str:
     return (
-        f"{node_id} has another data directory than when the cluster was formed: it cannot rejoin with this one. Put "
-        "its original directory back, never an older copy of it; if that is lost or damaged, stop the node and run "
-        f"{REBUILD} there"
+        f"{node_id} cannot rejoin the cluster, because its data directory is not the one that it joined with. Put the "
+        f"original directory back, but never an older copy of it. If it is lost or corrupt, stop {node_id} and run "
+        f"{REBUILD} on it"
     )
 
 
 def emptied_text(node_id: str) -> str:
+    # Clients of version 0.3.0 recognize this case by the substring "tq cluster add NODE", so keep that command.
     return (
-        f"{node_id} has another data directory than the cluster knows, an empty one: perhaps its disk is not mounted. "
-        f"Put its own back, never an older copy of it. If that is lost, run tq cluster add {node_id}; or stop the node, "
-        f"and run {REBUILD} there"
+        f"{node_id} cannot rejoin the cluster, because its data directory is empty. Check that its disk is mounted, "
+        "and put the original directory back, but never an older copy of it. If it is lost, run `tq cluster add "
+        f"{node_id}`, or stop {node_id} and run {REBUILD} on it"
     )
 
 
 def removed_text(node_id: str) -> str:
     """Said for good only: the node that hears it gives up its data directory."""
     return (
-        f"{node_id} was removed from the cluster: to add it again, restart its broker, and run tq cluster add {node_id}"
+        f"{node_id} was removed from the cluster. To add it again, restart its broker and run `tq cluster add "
+        f"{node_id}`"
     )
 
 
-def is_outdated(node_id: str, refusal: str) -> bool:
-    """Whether a node of its own cluster refuses it: others have gone on without that directory, or with a later one."""
-    return any(text in refusal for text in (KEEP, older_text(node_id), f"{node_id} was removed from the cluster"))
-
-
 def other_cluster_text(node_id: str, peer: str) -> str:
-    return f"{node_id} belongs to another cluster than {peer}"
+    return f"{node_id} {_OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, and keep both data directories"
 
 
 def other_data_text(node_id: str) -> str:
@@ -78,9 +79,10 @@ def other_data_text(node_id: str) -> str:
 def is_other_cluster(node_id: str, peer: str, refusal: str) -> bool:
     """Return whether ``peer`` rejected the node because they belong to different clusters.
 
-    Released versions send no code for this, so the two phrases are part of the peer protocol.
+    This is the only rejection that is recognized by its text. Released versions send no code for it, and a new code
+    cannot be added, because a single node of version 0.3.0 exits on any code that it receives.
     """
-    return refusal == other_cluster_text(node_id, peer) or refusal.startswith(f"{node_id} {_OTHER_DATA}")
+    return f"{refusal}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
 
 
 def conflict_text(node_id: str, peers: Sequence[str]) -> str:
@@ -129,12 +131,12 @@ def needs_peers_text(node_id: str) -> str:
 
 
 def alone_text(refusal: str) -> str:
-    return f"this node is the only one of its cluster by its log, but {refusal}"
+    return f"this node's log lists it as the only voter, but another node of its cluster rejected it: {refusal}"
 
 
 def older_text(node_id: str) -> str:
     return (
-        f"{node_id} runs on an older copy of its data directory: it lacks tasks that it has accepted since then, so "
-        "the other nodes refuse it. Stop it and put the latest directory back. If that is lost, start all other "
-        f"nodes, and run {REBUILD} there"
+        f"{node_id} runs on an older copy of its data directory, which lacks writes that it has acknowledged, so the "
+        f"other nodes reject it. Stop {node_id} and put the latest directory back. If that is lost, start all other "
+        f"nodes and run {REBUILD} on {node_id}"
     )

@@ -143,7 +143,7 @@ class Journal:
         if index == self.last_index:
             return self.last_term
         if not self.base_index <= index <= self.last_index:
-            raise InternalError(f"the log has no entry {index}; it goes from {self.base_index} to {self.last_index}")
+            raise InternalError(f"entry {index} is not in the log (base {self.base_index}, last {self.last_index})")
         return self._runs[bisect_right(self._runs, index, key=lambda run: run[0]) - 1][1]
 
     @property
@@ -167,10 +167,10 @@ class Journal:
         try:
             data = segment.file.read(start, end - start)
         except OSError as error:
-            raise self._fail("read of", segment.path, error) from error
+            raise self._fail("read", segment.path, error) from error
         record = decode_record(segment.header, memoryview(data))
         if record is None or record.index != index or RECORD_BYTES + record.length != end - start:
-            raise DataDamaged(damage_text(segment.path, start, f"entry {index} is not whole any more"))
+            raise DataDamaged(damage_text(segment.path, start, f"the record of entry {index} is corrupt"))
         return data[RECORD_BYTES:]
 
     def payloads(self, first: int, count: int) -> list[bytes]:
@@ -194,13 +194,13 @@ class Journal:
         try:
             data = memoryview(segment.file.read(start, stop - start))
         except OSError as error:
-            raise self._fail("read of", segment.path, error) from error
+            raise self._fail("read", segment.path, error) from error
         found: list[bytes] = []
         for number in range(index, last + 1):
             at, behind = (place - start for place in segment.span(number))
             record = decode_record(segment.header, data[at:behind])
             if record is None or record.index != number or RECORD_BYTES + record.length != behind - at:
-                raise DataDamaged(damage_text(segment.path, start + at, f"entry {number} is not whole any more"))
+                raise DataDamaged(damage_text(segment.path, start + at, f"the record of entry {number} is corrupt"))
             found.append(bytes(data[at + RECORD_BYTES : behind]))
         return found
 
@@ -242,9 +242,11 @@ class Journal:
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if index != self.last_index + 1 or term < self.last_term:
-            raise InternalError(f"entry {index} of term {term} cannot follow {self.last_index} of {self.last_term}")
+            raise InternalError(
+                f"entry {index} of term {term} cannot follow entry {self.last_index} of term {self.last_term}"
+            )
         if not 1 <= len(payload) <= PAYLOAD_BYTES_MAX:
-            raise InternalError(f"entry {index} has {len(payload)} bytes; 1 to {PAYLOAD_BYTES_MAX} are allowed")
+            raise InternalError(f"entry {index} has {len(payload)} bytes, but must have 1 to {PAYLOAD_BYTES_MAX}")
         if is_members(payload):
             self.members.appended(index, payload)
         entry = (payload, index, term)
@@ -259,7 +261,7 @@ class Journal:
     def set_term(self, term: int, vote: str | None) -> None:
         """Terms never go back, and a vote in a term is never changed."""
         if term < self.term or (term == self.term and self.vote is not None and vote != self.vote):
-            raise InternalError(f"term {self.term}, vote {self.vote} cannot become term {term}, vote {vote}")
+            raise InternalError(f"cannot change term {self.term} with vote {self.vote} to term {term} with vote {vote}")
         self.term, self.vote = term, vote
         self._term_waits = (term, vote) != (self._terms.current.term, self._terms.current.vote)
 
@@ -281,7 +283,7 @@ class Journal:
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if self._job is not None:
-            raise InternalError("a sync is under way")
+            raise InternalError("cannot start a sync while another is in progress")
         job = SyncJob(self._disk, self._terms, self.last_index)
         if self._term_waits:
             job.term_vote = (self.term, self.vote)
@@ -308,11 +310,11 @@ class Journal:
     def end_sync(self, job: SyncJob, error: OSError | None) -> None:
         """Take note of how ``job.run`` ended. Raises StorageFailed if it did with an error."""
         if job is not self._job:
-            raise InternalError("that sync was not under way")
+            raise InternalError("cannot finish a sync that is not in progress")
         self._job = None
         if error is not None:
             path = job.segment.path if job.segment is not None else DIRECTORY
-            raise self._fail("write or sync of", path, error) from error
+            raise self._fail("write or sync", path, error) from error
         segment = job.segment
         if segment is not None:
             if job.segment_new:
@@ -348,7 +350,8 @@ class Journal:
 
     def _fail(self, action: str, path: str, error: OSError) -> StorageFailed:
         self.failure = (
-            f"{action} {path} failed ({error.strerror or error}); the node stops before it acknowledges anything"
+            f"cannot {action} {path}: {error.strerror or error}. The node is stopping so that it acknowledges no "
+            "further writes. Check the disk, then restart the broker"
         )
         return StorageFailed(self.failure, detail={"path": path, "errno": error.errno})
 
@@ -362,11 +365,11 @@ class Journal:
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if self._job is not None:
-            raise InternalError("the log cannot be cut while a sync is under way")
+            raise InternalError("cannot truncate the log while a sync is in progress")
         if not max(self.commit_index, self.base_index) < index <= self.last_index:
             raise InternalError(
-                f"the log cannot be cut at {index}: base {self.base_index}, committed {self.commit_index},"
-                f" last {self.last_index}"
+                f"cannot truncate the log at entry {index} (base {self.base_index}, committed {self.commit_index}, "
+                f"last {self.last_index})"
             )
         self._pending = [entry for entry in self._pending if entry[1] < index]
         for gone in range(max(index, self._tail_first), self.last_index + 1):
@@ -377,7 +380,7 @@ class Journal:
         try:
             self._cut_files(index)
         except OSError as error:
-            raise self._fail("cut of", self._segments[-1].path, error) from error
+            raise self._fail("truncate", self._segments[-1].path, error) from error
         self.members.cut(index)
         last_term = self.term_at(index - 1)
         while self._runs[-1][0] >= index:
@@ -408,7 +411,7 @@ class Journal:
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if index > self.durable_index:
-            raise InternalError(f"entry {index} is not durable and cannot be compacted away")
+            raise InternalError(f"cannot compact the log up to entry {index}: it is not durable yet")
         removed = 0
         size = sum(segment.end for segment in self._segments)
         while len(self._segments) > 1 and self._segments[1].header.base_index <= index:
@@ -422,7 +425,7 @@ class Journal:
                 self._disk.remove(segment.path)
                 self._disk.sync_directory(DIRECTORY)  # one at a time: a power loss leaves no gap
             except OSError as error:
-                raise self._fail("removal of", segment.path, error) from error
+                raise self._fail("remove", segment.path, error) from error
             del self._segments[0]
             removed += 1
         if removed:
@@ -449,10 +452,11 @@ class Journal:
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if self._job is not None:
-            raise InternalError("the log cannot be begun anew while a sync is under way")
+            raise InternalError("cannot reset the log while a sync is in progress")
         if index <= self.commit_index or not self.base_term <= term <= self.term:
             raise InternalError(
-                f"the log cannot begin behind entry {index} of term {term}: committed {self.commit_index}, term {self.term}"
+                f"cannot reset the log to start after entry {index} of term {term} (committed {self.commit_index}, "
+                f"current term {self.term})"
             )
         try:
             if self._term_waits:  # the log never knows a term that the term files do not
@@ -461,7 +465,7 @@ class Journal:
             remove_segments(self._disk, self._segments)
             self._segments = [new_segment(self._disk, self._random, index, term)]
         except OSError as error:
-            raise self._fail("renewal of", DIRECTORY, error) from error
+            raise self._fail("reset the log in", DIRECTORY, error) from error
         self.members.begin_anew()
         self._runs = [(index, term)]
         self._tail.clear()

@@ -88,12 +88,12 @@ class SegmentHeader:
     def decode(cls, data: bytes) -> SegmentHeader:
         """Raises BadHeader."""
         if len(data) < HEADER_BYTES:
-            raise BadHeader(f"has {len(data)} bytes, a header has {HEADER_BYTES}")
+            raise BadHeader(f"the file has {len(data)} bytes, fewer than the {HEADER_BYTES} of a segment header")
         magic, base_index, base_term, salt, check, zero = _HEADER.unpack_from(data)
         if magic != MAGIC:
-            raise BadHeader("does not begin as a journal segment of this version")
+            raise BadHeader("the file is not a journal segment in a supported format")
         if check != crc32c(data[:_HEADER_CHECKED_BYTES]) or zero != 0:
-            raise BadHeader("has a header that fails its checksum")
+            raise BadHeader("the segment header has a checksum mismatch")
         return cls(base_index, base_term, salt)
 
 

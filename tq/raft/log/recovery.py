@@ -64,7 +64,7 @@ def open_journal(
         return _open(disk, random, floor_index, segment_bytes, tail_bytes_max)
     except OSError as error:
         path = error.filename or DIRECTORY
-        raise StorageFailed(f"opening the journal failed at {path} ({error.strerror or error})") from error
+        raise StorageFailed(f"cannot open the journal at {path}: {error.strerror or error}") from error
 
 
 def _begin_behind(disk: Disk, random: Random, index: int, term: int) -> None:
@@ -72,7 +72,7 @@ def _begin_behind(disk: Disk, random: Random, index: int, term: int) -> None:
     paths = [f"{DIRECTORY}/{name}" for name in names if name.endswith(SEGMENT_SUFFIX)]
     terms = TermStore.open(disk, DIRECTORY)
     if terms is None:
-        raise DataDamaged(damage_text(DIRECTORY, 0, "the files that hold term and vote are missing or damaged"))
+        raise DataDamaged(damage_text(DIRECTORY, 0, "both files that store the term and vote are missing or corrupt"))
     try:
         if terms.current.term < term:
             terms.write(term, None)
@@ -129,7 +129,7 @@ def _open(disk: Disk, random: Random, floor_index: int, segment_bytes: int, tail
         return _create(disk, random, floor_index, terms, segment_bytes, tail_bytes_max)
     segments, scans = _load(disk, paths, floor_index)
     if terms is None:
-        raise DataDamaged(damage_text(DIRECTORY, 0, "the files that hold term and vote are missing or damaged"))
+        raise DataDamaged(damage_text(DIRECTORY, 0, "both files that store the term and vote are missing or corrupt"))
     runs = [(scans[0].header.base_index, scans[0].header.base_term)]
     for scan in scans:
         runs += scan.terms
@@ -147,7 +147,9 @@ def voters_of(journal: Journal, index: int) -> Voters:
     try:
         return decode(journal.payload(index), index)
     except ValueError as error:
-        raise DataDamaged(damage_text(DIRECTORY, 0, f"entry {index} has no list of voters: {error}")) from error
+        raise DataDamaged(
+            damage_text(DIRECTORY, 0, f"entry {index} has an invalid membership list ({error})")
+        ) from error
 
 
 def _create(
@@ -155,7 +157,7 @@ def _create(
 ) -> Journal:
     if floor_index > 0 or (terms is not None and terms.current.term > 0):
         raise DataDamaged(
-            damage_text(DIRECTORY, 0, f"no segment is there, but the store has applied entry {floor_index}")
+            damage_text(DIRECTORY, 0, f"the journal has no segments, but the store has applied entry {floor_index}")
         )
     if terms is None:
         terms = TermStore.create(disk, DIRECTORY)
@@ -175,12 +177,19 @@ def _load(disk: Disk, paths: list[str], floor_index: int) -> tuple[list[Segment]
         try:
             scan = scan_segment(file)
         except BadHeader as error:
-            raise DataDamaged(damage_text(path, 0, f"the file {error}")) from error
+            raise DataDamaged(damage_text(path, 0, str(error))) from error
         header = scan.header
         if path != segment_path(header.base_index):
-            raise DataDamaged(damage_text(path, 0, f"the file says that it begins behind entry {header.base_index}"))
+            raise DataDamaged(
+                damage_text(
+                    path, 0, f"the file name does not match the header, which starts after entry {header.base_index}"
+                )
+            )
         if scans and (header.base_index, header.base_term) != (scans[-1].last_index, scans[-1].last_term):
-            text = f"it begins behind entry {header.base_index}, but the one before ends at {scans[-1].last_index}"
+            text = (
+                f"the segment starts after entry {header.base_index}, but the previous segment ends at entry "
+                f"{scans[-1].last_index}"
+            )
             raise DataDamaged(damage_text(path, 0, text))
         if scan.end < scan.size:
             _judge_tail(file, scan, path, floor_index, is_last=path == paths[-1])
@@ -188,10 +197,10 @@ def _load(disk: Disk, paths: list[str], floor_index: int) -> tuple[list[Segment]
         scans.append(scan)
     first, last = scans[0].header.base_index, scans[-1].last_index
     if last < floor_index:
-        text = f"the log ends at entry {last}, but the store has applied {floor_index}"
+        text = f"the log ends at entry {last}, but the store has applied entry {floor_index}"
         raise DataDamaged(damage_text(paths[-1], scans[-1].end, text))
     if first > max(floor_index, FIRST_BASE_INDEX):
-        text = f"the log begins behind entry {first}, but the store has applied only {floor_index}"
+        text = f"the log starts after entry {first}, but the store has applied only entry {floor_index}"
         raise DataDamaged(damage_text(paths[0], 0, text))
     settle_segment(disk, segments[-1], max(floor_index, scans[-1].durable))
     return segments, scans
@@ -201,4 +210,4 @@ def _judge_tail(file: File, scan: Scan, path: str, floor_index: int, *, is_last:
     """Raise DataDamaged unless the bytes behind ``scan.end`` may be a write that was never synced."""
     index = scan.last_index + 1
     if not is_last or index <= floor_index or index <= synced_behind(file, scan):
-        raise DataDamaged(damage_text(path, scan.end, f"entry {index} was synced and is not whole any more"))
+        raise DataDamaged(damage_text(path, scan.end, f"entry {index} was synced, but its record is now invalid"))

@@ -101,7 +101,7 @@ class InlineSync:
 
     def start(self, job: Job) -> None:
         if self._done is not None:
-            raise InternalError("a sync is in flight")
+            raise InternalError("cannot start a sync while another is in progress")
         self._done = _run(job, self._clock)
         self.durations.add(self._done.took_ms)
 
@@ -134,7 +134,7 @@ class ThreadSync:
 
     def start(self, job: Job) -> None:
         if self._in_flight:
-            raise InternalError("a sync is in flight")
+            raise InternalError("cannot start a sync while another is in progress")
         if self._thread is None:
             self._thread = Thread(target=self._work, name="tq-journal-sync", daemon=True)
             self._thread.start()

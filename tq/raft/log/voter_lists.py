@@ -123,7 +123,7 @@ def unpack(data: bytes) -> Voters:
     match cbor.loads(data):
         case [int(index), list(ids), *rest] if index >= 0:
             return _read([ids, *rest] if rest else ids, index)
-    raise ValueError("not a list of voters")
+    raise ValueError("the value is not a list of voters")
 
 
 def _read(body: object, index: int) -> Voters:
@@ -132,12 +132,12 @@ def _read(body: object, index: int) -> Voters:
             return Voters(index, _ids(ids), {id: _admission(id, seat, index) for id, seat in seats.items()})
         case list(ids):
             return Voters(index, _ids(ids))
-    raise ValueError("not a list of voters")
+    raise ValueError("the value is not a list of voters")
 
 
 def _ids(ids: list[object]) -> tuple[str, ...]:
     if not all(isinstance(id, str) and id for id in ids):
-        raise ValueError("not a list of voters")
+        raise ValueError("the value is not a list of voters")
     return tuple(str(id) for id in ids)
 
 
@@ -152,7 +152,7 @@ def _admission(id: object, seat: object, index: int) -> Admission:
                     return Admission(incarnation, known)
                 case [int(standing), list(addresses)] if all(isinstance(address, str) for address in addresses):
                     return Admission(incarnation, known, Standing(standing), tuple(addresses))
-    raise ValueError(f"it does not say which data directory {id!r} has")
+    raise ValueError(f"the member record of {id!r} is malformed")
 
 
 class Members:
@@ -190,7 +190,7 @@ class Members:
         try:
             self._entries.append(decode(payload, index))
         except ValueError as error:
-            raise InternalError(f"entry {index} has no list of voters: {error}") from error
+            raise InternalError(f"entry {index} has an invalid membership list: {error}") from error
         self.names |= self._entries[-1].names
 
     def cut(self, index: int) -> None:
@@ -239,7 +239,7 @@ def load(disk: Disk) -> Voters | None:
     body = data[_CHECK_BYTES:]
     try:
         if crc32c(body).to_bytes(_CHECK_BYTES, "little") != data[:_CHECK_BYTES]:
-            raise ValueError("it fails its checksum")
+            raise ValueError("checksum mismatch")
         return unpack(body)
     except ValueError as error:
-        raise DataDamaged(damage_text(PATH, 0, f"the list of voters is not whole: {error}")) from error
+        raise DataDamaged(damage_text(PATH, 0, f"the membership list is invalid ({error})")) from error

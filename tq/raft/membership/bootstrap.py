@@ -80,7 +80,8 @@ from tq.raft.log.voter_lists import Admission, Members, Voters
 from tq.raft.membership import removal_marker
 from tq.raft.membership.other_clusters import Contact, OtherClusters
 from tq.raft.membership.rollback_detection import MarkBook
-from tq.raft.transport.peer_connection import Ident
+from tq.raft.transport.frames import OUTDATED, REMOVED
+from tq.raft.transport.peer_connection import Ident, Rejection
 from tq.system import Disk, Random
 
 FILE_NAME: Final = "identity"
@@ -133,7 +134,9 @@ class Record:
         """Raises ValueError."""
         format_, *fields = cbor.loads(checksummed_file.opened(MAGIC, data))
         if format_ not in (FORMAT, FORMAT_JOINS, FORMAT_RESTORED):
-            raise ValueError(f"it has format {format_}, this version reads {FORMAT} to {FORMAT_RESTORED}")
+            raise ValueError(
+                f"the file has format {format_}, but this version supports formats {FORMAT} to {FORMAT_RESTORED}"
+            )
         node_id, incarnation, cluster_id, members, formed, *admitted = fields
         return Record(
             node_id, incarnation, cluster_id, members, bool(formed), joins=format_ == FORMAT_JOINS,
@@ -186,15 +189,17 @@ class Identity:
             if record is None:
                 if has_journal:
                     raise DataDamaged(
-                        f"{FILE_NAME} is missing, although there is a journal beside it; restore the file, or run "
-                        f"{REBUILD}"
+                        f"the data directory has a Raft log, but its file {FILE_NAME} is missing. Restore that file, "
+                        f"or run {REBUILD}"
                     )
                 if len(self._ids) == 1 and not may_bootstrap:  # leave the directory empty, as `tq restore` needs it
                     raise ConfigError(damage_messages.no_bootstrap_text(node_id))
                 record = Record(node_id, random.bytes(limits.ID_BYTES))
                 _write(disk, record)
         except OSError as error:
-            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+            ) from error
         if record.has_log and not has_journal:
             raise DataDamaged(forgotten_text(JOURNAL_DIRECTORY))
         if record.node_id != node_id:
@@ -206,15 +211,15 @@ class Identity:
             )
         if record.joins and record.cluster_id is None:
             raise ConfigError(
-                f"the data directory is being rebuilt, and the cluster has not admitted it yet: run {REBUILD}. "
-                "If `tq restore` was interrupted instead, run that again"
+                "cannot start: the data directory is being rebuilt, and the cluster has not admitted it yet. Run "
+                f"{REBUILD} again, or `tq restore` if that is the command that was interrupted"
             )
         if record.is_restored and not record.admitted_index:
-            raise ConfigError("a restore into the data directory was interrupted: run tq restore again")
+            raise ConfigError("cannot start: a restore into the data directory was interrupted. Run `tq restore` again")
         if record.is_restored and len(self._ids) in JOINS_ONLY:
             raise ConfigError(
-                f"cluster.peers lists {len(self._ids)} nodes, but 1, 3, 5 or 7 begin a cluster with what was restored: list "
-                "one less on each of them, and add that one later, with tq cluster add"
+                f"cluster.peers lists {len(self._ids)} nodes, but a restored cluster must start with 1, 3, 5 or 7. "
+                "Remove the extra nodes from cluster.peers on every node, and add them later with `tq cluster add`"
             )
         self.refusal: Callable[[str, bytes, int], str | None] | None = None
         self.belongs: Callable[[str], bool] | None = None
@@ -339,15 +344,17 @@ class Identity:
         if self._marks is not None:
             self._marks.draw()
 
-    def judge(self, ident: Ident) -> str | None:
+    def judge(self, ident: Ident) -> Rejection | None:
         """Why the node behind ``ident`` is refused, or None."""
         if ident.node_id == self._record.node_id:
-            return f"{ident.node_id} is this node's own id: two nodes are configured with the same node.id"
+            return Rejection(
+                f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
+            )
         self._note_cluster(ident)
         if not self._is_known(ident) or self._record.waits:
             return self._judge_stranger(ident)
         if ident.incarnation is None:
-            return f"{ident.node_id} names no incarnation"
+            return Rejection(f"{ident.node_id} sent no incarnation, so its data directory cannot be identified")
         if self._record.cluster_id is None:
             for heard in (self._seen, self._told, self._restored):
                 heard.pop(ident.node_id, None)
@@ -365,7 +372,8 @@ class Identity:
             self._confirmed.add(ident.node_id)
             self._advance()
         if refusal is None and ident.marks is not None and self._marks is not None:
-            return self._marks.judge(ident.node_id, ident.incarnation, ident.marks)
+            reason = self._marks.judge(ident.node_id, ident.incarnation, ident.marks)
+            return None if reason is None else Rejection(reason, OUTDATED)
         return refusal
 
     # ---- inside -----------------------------------------------------------------------------------
@@ -421,14 +429,14 @@ class Identity:
     def _was_removed(self, ident: Ident) -> bool:
         return self.is_gone is not None and self.is_gone(ident.node_id, ident.admitted_index)
 
-    def _judge_stranger(self, ident: Ident) -> str | None:
+    def _judge_stranger(self, ident: Ident) -> Rejection | None:
         """A new node may knock at a cluster, and be called by it. What else they say is for nobody."""
         record, is_new = self._record, ident.cluster_id is None
         if record.waits:
             if is_new or ident.cluster_id == record.cluster_id:
                 return None
-            return (
-                f"{ident.node_id} belongs to another cluster than the one that {record.node_id} waits for. To add "
+            return Rejection(
+                f"{record.node_id} is waiting to join a different cluster than that of {ident.node_id}. To add "
                 f"{record.node_id} to the cluster of {ident.node_id}, move the data directory of {record.node_id} "
                 "aside and restart its broker"
             )
@@ -437,37 +445,44 @@ class Identity:
                 return None
             if ident.cluster_id == record.cluster_id:
                 if self._was_removed(ident):
-                    return removed_text(ident.node_id)
-                return f"{ident.node_id} was removed from the cluster, as far as {record.node_id} knows"
-            return damage_messages.other_data_text(ident.node_id)
+                    return Rejection(removed_text(ident.node_id), REMOVED)
+                return Rejection(
+                    f"{ident.node_id} was removed from the cluster, according to the membership list on "
+                    f"{record.node_id}",
+                    OUTDATED,
+                )
+            return Rejection(damage_messages.other_data_text(ident.node_id))
         if record.cluster_id is None and not is_new:
             return None
-        return f"{ident.node_id} is not in cluster.peers of {record.node_id}"
+        return Rejection(
+            f"{ident.node_id} is not in cluster.peers on {record.node_id}. List the same nodes on every node of a new "
+            "cluster"
+        )
 
-    def _judge_founder(self, ident: Ident) -> str | None:
+    def _judge_founder(self, ident: Ident) -> Rejection | None:
         """Before the promise: one directory may be restored, and the others must know of it."""
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
             restored = sorted([record.node_id] if record.is_restored else self._restored)
             if restored:
-                return (
+                return Rejection(
                     f"{restored[0]} and {ident.node_id} were both restored from a backup, but only one node of a "
                     "cluster may be. Choose one, move the data directory of the other aside, and restart its broker"
                 )
             self._restored[ident.node_id] = ident.admitted_index
         elif ident.cluster_id is not None and record.is_restored and ident.admitted_index != record.admitted_index:
-            return (
-                f"{ident.node_id} does not join the cluster that is restored on {record.node_id}: it belongs to another one, or its"
-                " version of tq is too old. Stop it, move its data directory aside, and start it with this version."
-                " Keep that directory: it may hold tasks that the restored state lacks"
+            return Rejection(
+                f"{ident.node_id} cannot join the cluster restored on {record.node_id}: it belongs to another "
+                "cluster, or its version of tq is too old. Stop it, move its data directory aside, and start it with "
+                "this version. Keep that directory, because it may hold tasks that the backup lacks"
             )
         return None
 
-    def _judge_member(self, ident: Ident) -> str | None:
+    def _judge_member(self, ident: Ident) -> Rejection | None:
         record = self._record
         assert record.members is not None
         if ident.cluster_id is not None and ident.cluster_id != record.cluster_id:
-            return damage_messages.other_cluster_text(ident.node_id, record.node_id)
+            return Rejection(damage_messages.other_cluster_text(ident.node_id, record.node_id))
         assert ident.incarnation is not None
         refusal = None
         if self.refusal is not None:
@@ -477,7 +492,7 @@ class Identity:
                 refusal = lost_text(ident.node_id) if is_restored else emptied_text(ident.node_id)
         elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
             refusal = lost_text(ident.node_id)
-        return None if refusal is None else f"{refusal}. {KEEP}"
+        return None if refusal is None else Rejection(f"{refusal}. {KEEP}", OUTDATED)
 
     def is_ruled_out(self, ident: Ident) -> bool:
         """Whether who was let in once would be refused now."""
@@ -527,7 +542,9 @@ class Identity:
             self._disk.sync_directory()
             Members(self._disk, None, []).store(voters)
         except OSError as error:
-            raise StorageFailed(f"{MEMBERS_PATH}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f"cannot write the file {MEMBERS_PATH} in the data directory: {error.strerror or error}"
+            ) from error
 
     def _admit_all(self) -> None:
         """The restored log begins with a list of the voters: the others have no other way to know that they vote."""
@@ -545,7 +562,9 @@ class Identity:
         try:
             _write(self._disk, record)
         except OSError as error:
-            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+            ) from error
         self._record = record
         if record.is_formed:
             self._other_clusters.set_contact(None)
@@ -574,7 +593,7 @@ def finish_joining(disk: Disk, *, cluster_id: bytes, members: dict[str, bytes], 
     """The log of the cluster admits it. Raises OSError."""
     record = peek(disk)
     if record is None or not record.joins or members.get(record.node_id) != record.incarnation:
-        raise InternalError("that directory is not the one that was admitted")
+        raise InternalError("cannot finish joining: the cluster admitted a different data directory")
     _write(
         disk,
         attrs.evolve(record, cluster_id=cluster_id, members=members, is_formed=True, admitted_index=admitted_index),
@@ -591,7 +610,7 @@ def finish_restoring(disk: Disk, index: int) -> None:
     """They are there, and begin behind entry ``index``. Raises OSError."""
     record = peek(disk)
     if record is None or not record.is_restored:
-        raise InternalError("that directory is not being restored")
+        raise InternalError("cannot finish restoring: no restore was started in this data directory")
     _write(disk, attrs.evolve(record, admitted_index=index))
 
 
@@ -607,7 +626,10 @@ def _read(disk: Disk) -> Record | None:
     try:
         return Record.decode(data)
     except (ValueError, TypeError, IndexError) as error:
-        raise DataDamaged(f"{FILE_NAME}: {error}; restore the file from an exact copy, or run {REBUILD}") from error
+        raise DataDamaged(
+            f"cannot read the file {FILE_NAME} in the data directory: {error}. Restore the file from an exact copy, "
+            f"or run {REBUILD}"
+        ) from error
 
 
 def _write(disk: Disk, record: Record) -> None:

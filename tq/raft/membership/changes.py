@@ -74,7 +74,9 @@ class Voting:
         self, node_id: str, configured: tuple[str, ...], journal: Journal, founders: Mapping[str, bytes] | None = None
     ) -> None:
         if len(configured) > limits.RAFT_VOTERS_MAX:
-            raise Unsupported(f"a group of {len(configured)} voters; at most {limits.RAFT_VOTERS_MAX} are supported")
+            raise Unsupported(
+                f"the cluster has {len(configured)} voters, but at most {limits.RAFT_VOTERS_MAX} are supported"
+            )
         self._node_id = node_id
         self._configured = configured
         self._journal = journal
@@ -154,8 +156,8 @@ class Voting:
             return None
         if known.index > min(seat.index for seat in committed.values()):  # above 0 for all where it was restored
             return (
-                f"{peer} was rebuilt on another data directory, which entry {known.index} of the log admits: this one has"
-                " lost its vote and may not come back. Start the rebuilt one"
+                f"{peer} was rebuilt on another data directory (log entry {known.index}), so its previous directory "
+                f"cannot rejoin the cluster. Start {peer} with the rebuilt directory"
             )
         return lost_text(peer)
 
@@ -194,17 +196,21 @@ class Voting:
         """
         wanted = tuple(sorted(set(voters)))
         if len(set(wanted) ^ set(self.voters)) != 1 or not all(wanted):
-            raise InvalidRequest.of("voters", wanted, f"one more or one less than {', '.join(self.voters)}")
+            raise InvalidRequest.of(
+                "voters", wanted, f"it must differ by exactly one voter from {', '.join(self.voters)}"
+            )
         if len(wanted) > limits.RAFT_VOTERS_MAX:
-            raise InvalidRequest.of("voters", wanted, f"at most {limits.RAFT_VOTERS_MAX}")
+            raise InvalidRequest.of("voters", wanted, f"at most {limits.RAFT_VOTERS_MAX} voters are supported")
         if self._node_id not in wanted:
-            raise InvalidRequest.of("voters", wanted, f"{self._node_id} leads: hand leadership over, then remove it")
+            raise InvalidRequest.of(
+                "voters", wanted, f"{self._node_id} is the leader. Transfer leadership before removing it"
+            )
         self._check_settled(committed_index, waits)
         admitted = {id: seat for id, seat in self.admitted.items() if id in wanted}
         new = min(set(wanted) - set(self.voters), default=None)
         if new is not None and self.admitted:
             if incarnation is None:
-                raise InvalidRequest.of("voters", wanted, f"the data directory of {new} must be known")
+                raise InvalidRequest.of("voters", wanted, f"the incarnation of the data directory of {new} is required")
             admitted[new] = Admission(incarnation, 0)
         return voter_lists.encode(wanted, admitted, new)
 
@@ -214,15 +220,16 @@ class Voting:
         Raises InvalidRequest, Backpressure.
         """
         if name not in self.admitted:
-            raise InvalidRequest.of("node", name, f"one of {', '.join(self.members)}")
+            raise InvalidRequest.of("node", name, f"it must be one of the members {', '.join(self.members)}")
         if name == self._node_id:
-            raise InvalidRequest.of("node", name, "a node that does not run: this one leads")
+            raise InvalidRequest.of("node", name, "it is the running leader, and only a stopped node can be replaced")
         self._check_settled(committed_index, waits)
         if name in self.voters and len(self.voters) < limits.RAFT_VOTERS_SAFE_MIN:
             raise InvalidRequest.of(
                 "node",
                 name,
-                f"a node of a group of {limits.RAFT_VOTERS_SAFE_MIN} or more: of {len(self.voters)} none is left",
+                f"a voter can be replaced only in a cluster of at least {limits.RAFT_VOTERS_SAFE_MIN} voters, and "
+                f"this one has {len(self.voters)}",
             )
         left = [voter for voter in self.voters if voter != name]
         seat = attrs.evolve(self.admitted[name], incarnation=incarnation)
@@ -273,17 +280,18 @@ class Voting:
             seats = self._without(seats, name)
         if gone and (away := missing(self.voters, seats, is_away=is_away)):
             raise InvalidRequest(
-                f"{listed(gone)} cannot be removed now: {listed(away)} would vote instead, and cannot be reached. Start "
-                f"{listed(away)}, or add another node first"
+                f"cannot remove {listed(gone)} now: {listed(away)} would have to vote instead, but cannot be reached. "
+                f"Start {listed(away)}, or add another node first"
             )
         return to_come(self._node_id, self.voters, seats, is_away=is_away)
 
     def _with_new(self, seats: Seats, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()) -> Seats:
         if name in self.members:
-            raise InvalidRequest.of("node", name, "the name of a node that is no member yet")
+            raise InvalidRequest.of("node", name, "it is already a member of the cluster")
         if len(seats) >= limits.RAFT_MEMBERS_MAX:
             raise InvalidRequest(
-                f"the cluster has {len(seats)} members and takes no more: before you add {name}, let one go with tq cluster remove"
+                f"cannot add {name}: the cluster already has the maximum of {len(seats)} members. Remove one first "
+                "with `tq cluster remove NODE`"
             )
         return {**seats, name: Admission(incarnation, 0, Standing.FOLLOWS, addresses)}
 
@@ -306,7 +314,10 @@ class Voting:
 
     def _seats(self) -> Seats:
         if set(self.voters) - set(self.admitted):
-            raise Unsupported("the data directories of this group are not known: it was not formed by this version")
+            raise Unsupported(
+                "cannot change the membership: the cluster was formed by an older version that did not record its "
+                "members' data directories"
+            )
         return dict(self.admitted)
 
     def next_step(
@@ -325,6 +336,6 @@ class Voting:
     def _check_settled(self, committed_index: int, waits: bool) -> None:
         if waits or self.listed_index > committed_index or self.joining:
             raise Backpressure(
-                "the change of voters before is not committed yet; nothing was done",
+                "the previous membership change is not committed yet. The request had no effect. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )

@@ -51,7 +51,9 @@ class OtherClusters:
                 self.contact = None if contact is None else Contact(*contact)
                 self.foreign_peers = frozenset(foreign_peers)
         except OSError as error:
-            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+            ) from error
         except (ValueError, TypeError) as error:
             raise DataDamaged(
                 f"cannot read the file {FILE_NAME} in the data directory: {error}. It holds no tasks, but it records "
@@ -75,5 +77,7 @@ class OtherClusters:
                 fields = [None if contact is None else [contact.node_id, contact.cluster_id], sorted(foreign_peers)]
                 checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.sealed(MAGIC, cbor.dumps(fields)))
         except OSError as error:
-            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+            ) from error
         self.contact, self.foreign_peers = contact, foreign_peers

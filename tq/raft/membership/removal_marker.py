@@ -22,7 +22,9 @@ def is_stored(disk: Disk, incarnation: bytes) -> bool:
     try:
         return checksummed_file.read(disk, FILE_NAME) == incarnation
     except OSError as error:
-        raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        raise StorageFailed(
+            f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+        ) from error
 
 
 def store(disk: Disk, incarnation: bytes, *, is_removed: bool) -> None:
@@ -36,4 +38,6 @@ def store(disk: Disk, incarnation: bytes, *, is_removed: bool) -> None:
             disk.remove(FILE_NAME)
             disk.sync_directory()
     except OSError as error:
-        raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        raise StorageFailed(
+            f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+        ) from error

@@ -89,22 +89,31 @@ class MarkBook:
         try:
             checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.sealed(MAGIC, body))
         except OSError as error:
-            raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+            raise StorageFailed(
+                f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+            ) from error
 
 
 def _read(disk: Disk) -> tuple[Marks, dict[str, Seen]] | None:
     try:
         data = checksummed_file.read(disk, FILE_NAME)
     except OSError as error:
-        raise StorageFailed(f"{FILE_NAME}: {error.strerror or error}") from error
+        raise StorageFailed(
+            f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
+        ) from error
     if data is None:
         return None
     try:
         fields: Any = cbor.loads(checksummed_file.opened(MAGIC, data))
     except ValueError as error:
-        raise DataDamaged(f"{FILE_NAME}: {error}; check the disk, and run {REBUILD}") from error
+        raise DataDamaged(
+            f"cannot read the file {FILE_NAME} in the data directory: {error}. Check the disk and run {REBUILD}"
+        ) from error
     if fields[0] != FORMAT:
-        raise DataDamaged(f"{FILE_NAME}: it has format {fields[0]}, this version reads {FORMAT}: upgrade")
+        raise DataDamaged(
+            f"the file {FILE_NAME} in the data directory has format {fields[0]}, but this version supports only "
+            f"format {FORMAT}. Upgrade tq on this node"
+        )
     _format, number, drawn, seen = fields
     return Marks(number, tuple(drawn)), {
         node_id: Seen(incarnation, Marks(told, tuple(marks)), *refused)

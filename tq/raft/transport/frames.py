@@ -70,25 +70,25 @@ class Inbox:
                     return WHOLE, self._pieces_channel, message
             elif type_ in (PING, PONG):
                 if len(body) != PING_BYTES:
-                    raise ProtocolError(f"a ping has {len(body)} bytes: it must have {PING_BYTES}")
+                    raise ProtocolError(f"a peer sent a ping of {len(body)} bytes, expected {PING_BYTES}")
                 return type_, 0, body
             elif type_ in (IDENT, BYE):
                 return type_, 0, body
             else:
-                raise ProtocolError(f"a peer sent a frame of type {type_}")
+                raise ProtocolError(f"a peer sent a frame of unknown type {type_}")
         return None
 
     def _gather(self, body: bytes) -> bytes | None:
         channel = _channel(body)
         if len(body) < 2 or body[1] not in (MORE, LAST):
-            raise ProtocolError("a piece does not say whether more come")
+            raise ProtocolError("a peer sent a message chunk without a valid continuation flag")
         if self._pieces and channel != self._pieces_channel:
-            raise ProtocolError("a piece of another message came before the last of this one")
+            raise ProtocolError("a peer sent a chunk of another message before the current message was complete")
         self._pieces_channel = channel
         self._pieces.append(body[2:])
         self._pieces_bytes += len(body) - 2
         if self._pieces_bytes > self._message_bytes_max:
-            raise ProtocolError(f"a peer's message has more than {self._message_bytes_max:,} bytes")
+            raise ProtocolError(f"a peer sent a message larger than the limit of {self._message_bytes_max:,} bytes")
         if body[1] == MORE:
             return None
         message = b"".join(self._pieces)
@@ -99,5 +99,5 @@ class Inbox:
 
 def _channel(body: bytes) -> int:
     if not body or body[0] not in CHANNELS:
-        raise ProtocolError("a peer's message names no channel of ours")
+        raise ProtocolError("a peer sent a message on an unknown channel")
     return body[0]

@@ -63,7 +63,7 @@ class Handshake:
     """
 
     def __init__(self, side: Side, secret: bytes, random: Random) -> None:
-        assert len(secret) >= SECRET_BYTES_MIN, "the caller checks the secret when it reads the file"
+        assert len(secret) >= SECRET_BYTES_MIN, "the caller must validate the secret's length"
         self.is_done = False
         self.rest = b""
         self._side = side
@@ -101,9 +101,9 @@ class Handshake:
         if magic != MAGIC:
             raise self._stranger()
         if version != VERSION:
-            raise ProtocolError(f"the peer speaks version {version} of the handshake, this node {VERSION}")
+            raise ProtocolError(f"the peer uses handshake version {version}, but this node uses version {VERSION}")
         if nonce == self._nonce:
-            raise ProtocolError("the peer sent our own nonce back")
+            raise ProtocolError("the peer echoed this node's handshake nonce")
         self._in = self._in[_HELLO.size :]
         self._peer_nonce = nonce
         if self._side is Side.ACCEPTOR:
@@ -111,8 +111,10 @@ class Handshake:
 
     def _stranger(self) -> ProtocolError:
         if self._in[:2] in TLS_RECORDS:
-            return ProtocolError("it uses TLS, but this node does not: set the keys of [tls] on both")
-        return ProtocolError("not a tq node: this port is for the nodes of a tq cluster only")
+            return ProtocolError("the peer uses TLS, but this node does not. Configure the [tls] section on both nodes")
+        return ProtocolError(
+            "the peer is not a tq node. This port accepts only connections between the nodes of a cluster"
+        )
 
     def _proof(self) -> None:
         other = Side.ACCEPTOR if self._side is Side.DIALER else Side.DIALER
@@ -120,7 +122,8 @@ class Handshake:
         known = [secret for secret in self._secrets if hmac.compare_digest(proof, self._prove(other, secret))]
         if not known:
             raise ProtocolError(
-                "the peer has a different cluster secret: cluster.secret_file must be the same on all nodes"
+                "the peer has a different cluster secret. The contents of cluster.secret_file must be the same on "
+                "all nodes"
             )
         self.rest = self._in[PROOF_BYTES:]
         self._in = b""

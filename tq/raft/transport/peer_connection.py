@@ -19,7 +19,6 @@ import attrs
 from tq import limits
 from tq.errors import ProtocolError
 from tq.model import cbor
-from tq.raft.log.damage_messages import is_outdated, removed_text
 from tq.raft.transport import frames
 from tq.raft.transport.frames import Inbox
 from tq.raft.transport.handshake import Handshake, Side
@@ -57,13 +56,16 @@ class Ident:
         try:
             fields: Any = cbor.loads(data)
         except ValueError as error:
-            raise ProtocolError(f"a peer's IDENT is no CBOR: {error}") from error
+            raise ProtocolError(f"a peer sent an IDENT frame that is not valid CBOR: {error}") from error
         match fields:
             case [cluster_id, str(node_id), incarnation, str(to_id), *rest] if (
                 _is_id(cluster_id) and _is_id(incarnation) and _is_name(node_id) and _is_name(to_id) and _is_index(rest)
             ):
                 return Ident(cluster_id, node_id, incarnation, to_id, *rest)
-        raise ProtocolError("a peer's IDENT is not [cluster_id, node_id, incarnation, to_id] and perhaps an index")
+        raise ProtocolError(
+            "a peer sent a malformed IDENT frame: expected [cluster_id, node_id, incarnation, to_id] and an optional "
+            "index"
+        )
 
 
 def _is_id(value: object) -> bool:
@@ -78,7 +80,23 @@ def _is_name(value: str) -> bool:
     return 0 < len(value) <= ID_CHARS_MAX
 
 
-Judge = Callable[[Ident], str | None]
+@attrs.frozen
+class Rejection:
+    """The reason why an authenticated peer may not connect.
+
+    Attributes:
+        message: the explanation for operators, which both nodes log.
+        code: ``frames.REMOVED`` or ``frames.OUTDATED`` if the peer must act on the rejection, otherwise empty.
+    """
+
+    message: str
+    code: bytes = b""
+
+    def __str__(self) -> str:
+        return self.message
+
+
+Judge = Callable[[Ident], Rejection | None]
 """Why a node that knows the secret is refused all the same, or None."""
 
 
@@ -210,7 +228,10 @@ class Link:
                 self._identify(type_, body)
             elif type_ == frames.WHOLE:
                 if self._side is Side.DIALER:
-                    raise ProtocolError("a message came on a connection that we dialed: those go the other way")
+                    raise ProtocolError(
+                        "a peer sent a message in the wrong direction: only the node that opened a connection may "
+                        "send messages on it"
+                    )
                 if channel == frames.CHANNEL_STATUS and body.startswith(MARKS_HEAD):
                     self._heard_marks(self.peer, Marks.decode(body))
                 else:
@@ -218,7 +239,7 @@ class Link:
             elif type_ == frames.PING:
                 self.outbox.push_frame(frames.PONG, body)
             elif type_ == frames.IDENT:
-                raise ProtocolError("a peer said twice who it is")
+                raise ProtocolError("a peer sent IDENT twice")
         return messages
 
     def _heard_farewell(self, body: bytes) -> None:
@@ -231,22 +252,25 @@ class Link:
 
     def _check(self, ident: Ident) -> None:
         """Raises ProtocolError: it is refused."""
-        refusal = self._judge(ident)
-        if refusal is not None:
-            if refusal == removed_text(ident.node_id):
-                self._code = frames.REMOVED
-            elif is_outdated(ident.node_id, refusal):
-                self._code = frames.OUTDATED
-            raise ProtocolError(refusal)
+        rejection = self._judge(ident)
+        if rejection is not None:
+            self._code = rejection.code
+            raise ProtocolError(rejection.message)
 
     def _identify(self, type_: int, body: bytes) -> None:
         if type_ != frames.IDENT:
-            raise ProtocolError("a peer did not say who it is")
+            raise ProtocolError("a peer did not start with an IDENT frame")
         ident = Ident.decode(body)
         if ident.to_id != self._ident.node_id:
-            raise ProtocolError(f"{ident.node_id} takes this node for {ident.to_id}, but it is {self._ident.node_id}")
+            raise ProtocolError(
+                f"{ident.node_id} tried to connect to {ident.to_id}, but reached {self._ident.node_id}. Check the "
+                "addresses in cluster.peers"
+            )
         if self._side is Side.DIALER and ident.node_id != self._ident.to_id:
-            raise ProtocolError(f"at the address of {self._ident.to_id} answers {ident.node_id}")
+            raise ProtocolError(
+                f"expected {self._ident.to_id} at this address, but reached {ident.node_id}. Check the addresses in "
+                "cluster.peers"
+            )
         self._check(ident)
         self.peer = ident
         self._inbox.identified()

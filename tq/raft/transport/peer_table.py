@@ -21,7 +21,7 @@ import attrs
 from tq import limits
 from tq.model.enums import NOT_TRIED
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.peer_connection import Ident, Judge, Link
+from tq.raft.transport.peer_connection import Ident, Judge, Link, Rejection
 from tq.raft.transport.reconnect import Redial
 from tq.raft.transport.rejected_peers import Refusals
 from tq.system import Clock, Random
@@ -282,14 +282,14 @@ class PeerTable:
     def _new_link(self, side: Side, ident: Ident) -> Link:
         return Link(side, ident, self._secret, self._check, self._clock, self._random)
 
-    def _check(self, ident: Ident) -> str | None:
+    def _check(self, ident: Ident) -> Rejection | None:
         """Return the verdict of ``judge``, and record it."""
-        reason = self._judge(ident)
-        if reason is None:
+        rejection = self._judge(ident)
+        if rejection is None:
             self.refusals.accepted(ident)
         else:
-            self.refusals.rejected(ident, reason, self._rival_heard_ms(ident))
-        return reason
+            self.refusals.rejected(ident, rejection.message, self._rival_heard_ms(ident))
+        return rejection
 
     def _rival_heard_ms(self, ident: Ident) -> int | None:
         """Return when data last arrived from another data directory that is connected under the same name."""

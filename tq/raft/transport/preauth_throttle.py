@@ -73,7 +73,7 @@ class Strangers:
         finally:
             self._waiting.pop(turn, None)
         if trio.current_time() - came_s >= WAIT_S:
-            raise Backpressure("too many connect at once, and most of them are no clients", retry_after=1)
+            raise Backpressure("too many unauthenticated connections are waiting. Retry shortly", retry_after=1)
 
     async def _give_turns(self) -> None:
         while self._waiting:

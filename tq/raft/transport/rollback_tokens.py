@@ -39,7 +39,7 @@ class Marks:
         try:
             fields: Any = cbor.loads(message)
         except ValueError as error:
-            raise ProtocolError(f"a peer's marks are no CBOR: {error}") from error
+            raise ProtocolError(f"a peer sent data directory marks that are not valid CBOR: {error}") from error
         match fields:
             case [1, 0, {"number": int(number), "marks": [_, *_] as drawn}] if (
                 len(drawn) <= MARKS_MAX
@@ -47,4 +47,6 @@ class Marks:
                 and all(isinstance(mark, bytes) and len(mark) == MARK_BYTES for mark in drawn)
             ):
                 return Marks(number, tuple(drawn))
-        raise ProtocolError("a peer's marks are not a number and the last marks that were drawn")
+        raise ProtocolError(
+            "a peer sent malformed data directory marks: expected a sequence number and a list of recent marks"
+        )

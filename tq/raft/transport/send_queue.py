@@ -41,7 +41,7 @@ class Outbox:
             return False
         self._waiting_bytes += size
         if urgent:
-            assert size <= limits.PEER_CHUNK_BYTES, "what is urgent is small"
+            assert size <= limits.PEER_CHUNK_BYTES, "an urgent message must fit in one frame"
             self._urgent.append((size, encode_frame(WHOLE, bytes((channel,)) + message)))
         else:
             self._bulk.append((channel, message))

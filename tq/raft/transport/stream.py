@@ -66,7 +66,7 @@ class SocketStream:
 
     async def send_all(self, data: bytes) -> None:
         if self._is_sending:
-            raise trio.BusyResourceError("another task sends")
+            raise trio.BusyResourceError("another task is sending on this stream")
         self._is_sending = True
         try:
             while data:
@@ -145,17 +145,17 @@ async def accepted(
         raise
 
 
-CUT = "the connection ended during its handshake"
-NOT_BOTH = "one of the two nodes uses TLS, and the other does not: set the keys of [tls] on both"
+CUT = "the connection closed during the TLS handshake"
+NOT_BOTH = "only one of the two nodes uses TLS. Configure the [tls] section on both"
 WHY = {
-    "certificate has expired": "its certificate has expired: issue a new one",
-    "certificate is not yet valid": "its certificate is not valid yet: check the clocks of both machines",
-    "unsuitable certificate purpose": "its certificate is not for server and client authentication",
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is not signed by one in this node's ca_file",
-    "ALERT_UNKNOWN_CA": "this node's certificate is not signed by one in its ca_file",
-    "ALERT_CERTIFICATE_EXPIRED": "it says that the certificate of this node has expired: issue a new one",
-    "ALERT_UNSUPPORTED_CERTIFICATE": "it says that the certificate of this node is not for server and client authentication",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate",
+    "certificate has expired": "the peer's certificate has expired. Issue a new one",
+    "certificate is not yet valid": "the peer's certificate is not valid yet. Check the clocks of both machines",
+    "unsuitable certificate purpose": "the peer's certificate does not allow both server and client authentication",
+    "CERTIFICATE_VERIFY_FAILED": "the peer's certificate is not signed by a CA in this node's tls.ca_file",
+    "ALERT_UNKNOWN_CA": "this node's certificate is not signed by a CA in the peer's tls.ca_file",
+    "ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate has expired. Issue a new one",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "the peer reports that this node's certificate does not allow both server and client authentication",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
     "WRONG_VERSION_NUMBER": NOT_BOTH,
 }
 """What OpenSSL says, and what that means between nodes."""

@@ -142,7 +142,7 @@ class PeerTransport:
                 if visit is None:
                     is_away = True
                     sock.close()
-                    self._tell_end(address, "too many connect at once, and most of them are no nodes")
+                    self._tell_end(address, "too many unauthenticated connections are arriving")
                 else:
                     nursery.start_soon(self._serve, sock, address, patience, visit)
             if is_away:
@@ -174,7 +174,7 @@ class PeerTransport:
             connection.known, host = know, stream.host
             reason = await self._talk(connection, stream)
         except trio.TooSlowError:
-            reason = f"no connection within {limits.PEER_HANDSHAKE_MS} ms"
+            reason = f"connection timed out after {limits.PEER_HANDSHAKE_MS} ms"
         except OSError as error:
             reason = told(error)
             is_refused = isinstance(error, ConnectionRefusedError) and address == self._peers.get(peer)
@@ -199,7 +199,7 @@ class PeerTransport:
             try:
                 self._tell_end(address, await Measured(visit, self._let_in(connection, sock, visit)))
             except trio.TooSlowError:
-                self._tell_end(address, f"no handshake within {limits.PEER_HANDSHAKE_MS} ms")
+                self._tell_end(address, f"handshake timed out after {limits.PEER_HANDSHAKE_MS} ms")
             except Backpressure as error:
                 self._tell_end(address, error.message)
             except OSError as error:
@@ -222,7 +222,7 @@ class PeerTransport:
             self._untold += 1
             return
         self._next_tell_ms = now_ms + TELL_MS
-        self._log.info("a connection from a peer ended", address=address, reason=reason, untold=self._untold)
+        self._log.info("peer connection closed", address=address, reason=reason, suppressed=self._untold)
         self._untold = 0
 
     async def _talk(self, connection: Connection, stream: PeerStream) -> str:
@@ -237,7 +237,7 @@ class PeerTransport:
                 reason = await self._read(connection, stream, writer)
                 nursery.cancel_scope.cancel()
         except* (trio.BrokenResourceError, trio.ClosedResourceError, SSLError, OSError) as group:
-            reason = reason or f"the connection broke: {_why(group)}"
+            reason = reason or f"the connection failed: {_why(group)}"
         return reason
 
     async def _read(self, connection: Connection, stream: PeerStream, writer: Writer) -> str:
@@ -250,10 +250,10 @@ class PeerTransport:
                 await writer.farewell(error.message)
                 return error.message
             except EOFError:
-                return "the peer closed it"
+                return "the peer closed the connection"
         if link.farewell_heard is not None:
-            return f"the peer refused: {link.farewell_heard}"
-        return "silence" if link.peer is not None else "it did not say in time who it is"
+            return f"the peer rejected this node: {link.farewell_heard}"
+        return "the peer stopped responding" if link.peer is not None else "the peer did not identify itself in time"
 
     async def _receive(self, connection: Connection, stream: PeerStream) -> None:
         """Until the link is over, or its time may have come. Raises ProtocolError; EOFError at the end of the stream.

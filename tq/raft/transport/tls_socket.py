@@ -68,7 +68,7 @@ class TlsSocket:
             finally:
                 spend(self._step_s)
             if self._socket.fileno() < 0:
-                raise trio.ClosedResourceError("it was closed during its handshake")
+                raise trio.ClosedResourceError("the socket was closed during the TLS handshake")
             self._unsent += self._out.read()
             while self._unsent:
                 try:
@@ -110,7 +110,7 @@ class TlsSocket:
         if self._out.pending:  # new keys were asked for; the answer goes with what is sent next
             self._unsent += self._out.read()
             if len(self._unsent) > self._owed_bytes + OWED_BYTES_MAX:
-                raise ConnectionAbortedError("the peer asks for new keys, and does not read")
+                raise ConnectionAbortedError("the peer keeps requesting TLS key updates without reading the responses")
         if data or is_over:
             return data
         raise BlockingIOError

@@ -40,7 +40,7 @@ def test_what_was_there_is_put_aside_and_the_directory_joins_when_it_is_admitted
     assert (aside, incarnation != before) == ("lost-1", True)
     assert disk.list(aside or "") == [FILE_NAME, "marks", "raft"]
     assert not disk.exists("raft")
-    with pytest.raises(ConfigError, match="has not admitted it yet: run tq cluster rebuild"):
+    with pytest.raises(ConfigError, match=r"not admitted it yet.*`tq cluster rebuild`"):
         start(disk)
     assert not rebuild.is_done(disk, "n2")
     finish(disk, incarnation)

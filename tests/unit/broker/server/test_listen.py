@@ -261,7 +261,7 @@ async def test_a_hello_that_never_ends_does_not_count_as_one(autojump_clock):
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trickle)
-            with pytest.raises(BrokerUnavailable, match=r"lacks \d+ of its \d+ bytes|lacks a part of its first"):
+            with pytest.raises(BrokerUnavailable, match=r"missing (\d+ of its \d+ bytes|part of its 5-byte header)"):
                 await client.answer(None)
             nursery.cancel_scope.cancel()
         assert trio.current_time() - began < 2 * limits.HELLO_TIMEOUT_MS / 1000
@@ -312,7 +312,7 @@ async def test_who_sends_too_much_can_read_why(is_greeted):
     async with running() as run:
         stranger = await run.connect(hello=is_greeted)
         await stranger.stream.send_all((limits.FRAME_BYTES_MAX + 1).to_bytes(4) + bytes(limits.FRAME_BYTES_MAX + 1))
-        with pytest.raises(ProtocolError, match="at most"):
+        with pytest.raises(ProtocolError, match="the limit is"):
             await stranger.answer(None)
         assert not await stranger.receive(), "an end, not a reset"
 
@@ -353,7 +353,7 @@ async def test_a_version_that_nobody_speaks_is_refused_with_a_reason():
     async with running() as run:
         client = await run.connect(hello=False)
         rid = await client.send(m.Hello, 7, 9, "future")
-        with pytest.raises(Exception, match="speaks version 1"):
+        with pytest.raises(Exception, match="protocol version 1"):
             await client.answer(rid)
         await client.until_closed()
 

@@ -18,7 +18,7 @@ from tq.config import ClusterSection, Config, NodeSection, PeerEntry
 from tq.errors import DataDamaged, ProtocolError
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_RAFT, OUTDATED
-from tq.raft.transport.peer_connection import Ident
+from tq.raft.transport.peer_connection import Ident, Rejection
 from tq.sim.disk import SimDisk
 from tq.system import RealClock, RealRandom
 
@@ -159,9 +159,9 @@ async def test_a_node_on_another_disk_is_refused_and_that_can_be_seen(three: lis
         wiped = Here("n2", three[1].config, listener)
         nursery.start_soon(wiped.peers.run, listener)
         await until(lambda: n1.peers.statistics()["n2"]["refused"] is not None)
-        assert "another data directory" in str(n1.peers.statistics()["n2"]["refused"])
-        await until(lambda: "refused" in str(wiped.peers.statistics()["n1"]["reason"]))
-        with pytest.raises(DataDamaged, match="the only one of its cluster by its log, but"):
+        assert "cannot rejoin the cluster, because its data directory" in str(n1.peers.statistics()["n2"]["refused"])
+        await until(lambda: "rejected this node" in str(wiped.peers.statistics()["n1"]["reason"]))
+        with pytest.raises(DataDamaged, match="only voter"):
             await wiped.peers.check_alone()
 
 
@@ -177,7 +177,7 @@ async def test_a_node_alone_goes_on_though_one_in_its_file_has_data_of_another_c
     )
     nursery.start_soon(other.peers.run, other.listener)
     nursery.start_soon(alone.peers.run, alone.listener)
-    await until(lambda: "refused" in str(alone.peers.statistics()["n2"]["reason"]))
+    await until(lambda: "rejected this node" in str(alone.peers.statistics()["n2"]["reason"]))
     assert "data of another cluster" in str(alone.peers.statistics()["n2"]["reason"])
     await alone.peers.check_alone()
 
@@ -188,7 +188,7 @@ async def test_who_leads_alone_stops_when_it_hears_that_its_cluster_has_grown(th
     here.attach()
     here.peers.table.on_farewell(OUTDATED, "of several it is one of those that are refused")
     here.node.voting.alone = True
-    with pytest.raises(DataDamaged, match="the only one of its cluster by its log, but"):
+    with pytest.raises(DataDamaged, match="only voter"):
         here.peers.table.on_farewell(OUTDATED, "n1 runs on an older copy")
 
 
@@ -228,7 +228,7 @@ async def test_a_copy_of_a_running_node_is_told_from_it_when_its_log_has_moved(
     judged: list[int] = []
     judge = n1.identity.judge
 
-    def judged_by_n1(ident: Ident) -> str | None:
+    def judged_by_n1(ident: Ident) -> Rejection | None:
         if ident.node_id == "n2" and ident.marks is not None:
             judged.append(ident.marks.number)
         return judge(ident)

@@ -40,7 +40,7 @@ def test_an_address(url: str, brokers: str, key: str | None) -> None:
 
 
 def test_an_address_of_something_else_does_not_show_its_password() -> None:
-    with pytest.raises(ConfigError, match=r"redis://:\*\*@a:1.* write tq://") as refused:
+    with pytest.raises(ConfigError, match=r"redis://:\*\*@a:1.* tq://") as refused:
         parse("redis://:secret@a:1")
     assert "secret" not in str(refused.value)
     assert hidden("tq://a:1") == "tq://a:1"

@@ -318,9 +318,9 @@ def test_damage_of_a_synced_record_stops_the_node_and_says_where(which, at):
     with pytest.raises(DataDamaged) as caught:
         journal_on(disk)
     text = caught.value.message
-    assert text.startswith(f"{path}, offset {HEADER_BYTES + which * RECORD}: entry {2 + which} was synced")
-    assert "If it is a single node, restore a backup. In a cluster, the other nodes continue without it" in text
-    assert "run tq cluster rebuild" in text
+    assert f"{path} at offset {HEADER_BYTES + which * RECORD}: entry {2 + which} was synced" in text
+    assert "restore a backup" in text
+    assert "`tq cluster rebuild`" in text
 
 
 def test_damage_of_the_last_record_is_seen_when_the_store_has_applied_it():
@@ -370,7 +370,7 @@ def test_a_missing_segment_is_damage(which):
     assert len(paths) == 4
     disk.crash()
     disk.remove(paths[which])
-    with pytest.raises(DataDamaged, match=r"begins behind"):
+    with pytest.raises(DataDamaged, match="starts after"):
         journal_on(disk)
 
 
@@ -389,9 +389,9 @@ def test_a_lost_journal_is_not_taken_for_a_new_one():
     disk.crash()
     for path in segment_paths(disk):
         disk.remove(path)
-    with pytest.raises(DataDamaged, match="no segment is there"):
+    with pytest.raises(DataDamaged, match="no segments"):
         journal_on(disk)
-    with pytest.raises(DataDamaged, match="no segment is there"):
+    with pytest.raises(DataDamaged, match="no segments"):
         journal_on(SimDisk(), floor=3)
 
 
@@ -428,10 +428,10 @@ def test_a_damaged_header_and_a_renamed_segment():
     twin = disk.clone()
     path = segment_paths(disk)[0]
     disk.rot(path, 9)
-    with pytest.raises(DataDamaged, match="header that fails its checksum"):
+    with pytest.raises(DataDamaged, match="header has a checksum mismatch"):
         journal_on(disk)
     twin.rename(path, "raft/00000000000000000009.seg")
-    with pytest.raises(DataDamaged, match="begins behind entry 1"):
+    with pytest.raises(DataDamaged, match="starts after entry 1"):
         journal_on(twin)
 
 
@@ -440,7 +440,7 @@ def test_a_log_that_begins_above_what_the_store_has_applied_is_damage():
     journal = journal_on(disk)
     fill(journal, 40)
     journal.compact(41)
-    with pytest.raises(DataDamaged, match="the store has applied only 3"):
+    with pytest.raises(DataDamaged, match="the store has applied only entry 3"):
         reopened(disk, floor=3)
 
 
@@ -449,7 +449,7 @@ def test_an_entry_that_rots_while_the_node_runs_is_not_handed_out():
     journal = journal_on(disk, tail_bytes=0, segment_bytes=1 << 20)
     fill(journal, 5)
     disk.rot(segment_paths(disk)[0], HEADER_BYTES + RECORD + 60)
-    with pytest.raises(DataDamaged, match="entry 3 is not whole"):
+    with pytest.raises(DataDamaged, match="entry 3 is corrupt"):
         journal.payload(3)
 
 
@@ -464,7 +464,7 @@ def assert_refuses_everything(journal: Journal) -> None:
         lambda: journal.compact(1),
         lambda: journal.truncate_from(last),
     ):
-        with pytest.raises(StorageFailed, match="stops before it acknowledges"):
+        with pytest.raises(StorageFailed, match="node is stopping"):
             attempt()
 
 
@@ -521,7 +521,7 @@ def test_a_disk_that_fails_at_open():
     for after in range(5):
         disk.crash()
         disk.fail_sync(after=after)
-        with pytest.raises(StorageFailed, match="opening the journal failed"):
+        with pytest.raises(StorageFailed, match="cannot open the journal"):
             journal_on(disk)
     assert stored(reopened(disk)) == expected(2, 3)
 
@@ -711,5 +711,5 @@ def test_a_rotten_one_of_several_is_found():
     journal = journal_on(disk, segment_bytes=3_000, tail_bytes=0)
     fill(journal, 20)
     disk.rot(segment_paths(disk)[0], 40 + 3 * 95 + 60)
-    with pytest.raises(DataDamaged, match="entry 5 is not whole any more"):
+    with pytest.raises(DataDamaged, match="entry 5 is corrupt"):
         journal.payloads(2, 10)

@@ -45,7 +45,7 @@ def test_the_last_list_counts_and_the_one_before_when_it_is_cut():
     assert kept.current == Voters(7, ("a", "b"))
     kept.cut(5)
     assert kept.current == Voters(3, ("a",))
-    with pytest.raises(InternalError, match="no list of voters"):
+    with pytest.raises(InternalError, match="invalid membership list"):
         kept.appended(10, b"\x01\xffnonsense")
 
 
@@ -108,7 +108,7 @@ def test_a_damaged_file_stops_the_node():
     journal_on(disk)
     Members(disk, None, []).store(Voters(3, ("a", "b")))
     disk.rot(PATH, 6)
-    with pytest.raises(DataDamaged, match="the list of voters is not whole"):
+    with pytest.raises(DataDamaged, match=r"raft/members.*membership list is invalid"):
         journal_on(disk, floor=1)
 
 
@@ -173,9 +173,9 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(desk):
 
 
 @pytest.mark.parametrize(("voters", "why"), [
-    (["n1", "n2", "n3"], "one more or one less"), (["n1"], "one more or one less"), ([], "one more or one less"),
-    (["n1", "n2", "n3", "n4", "n5"], "one more or one less"), (["n1", "n2", "n4"], "one more or one less"),
-    (["n1", "n2", "n3", ""], "one more or one less"), (["n2", "n3"], "hand leadership over"),
+    (["n1", "n2", "n3"], "exactly one voter"), (["n1"], "exactly one voter"), ([], "exactly one voter"),
+    (["n1", "n2", "n3", "n4", "n5"], "exactly one voter"), (["n1", "n2", "n4"], "exactly one voter"),
+    (["n1", "n2", "n3", ""], "exactly one voter"), (["n2", "n3"], "n1 is the leader"),
 ])  # fmt: skip
 def test_what_is_no_single_step_is_refused(desk, voters, why):
     """The leader cannot remove itself: SyncObj refuses in silence (1405)."""

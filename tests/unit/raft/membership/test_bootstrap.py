@@ -6,10 +6,12 @@ import attrs
 import pytest
 
 from tq.errors import ConfigError, DataDamaged, StorageFailed
-from tq.raft.log.damage_messages import KEEP
+from tq.raft.log.damage_messages import KEEP, lost_text, other_cluster_text
 from tq.raft.log.recovery import has_journal
 from tq.raft.log.voter_lists import load
 from tq.raft.membership.bootstrap import FILE_NAME, Identity, begin_restoring, finish_restoring
+from tq.raft.transport.frames import OUTDATED, REMOVED
+from tq.raft.transport.peer_connection import Rejection
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 
@@ -34,7 +36,7 @@ class Group:
         self.nodes[id] = self.open(id)
         return self.nodes[id]
 
-    def meet(self, one: str, other: str) -> tuple[str | None, str | None]:
+    def meet(self, one: str, other: str) -> tuple[Rejection | None, Rejection | None]:
         """Each judges the other. What each says of the other."""
         first, second = self.nodes[one], self.nodes[other]
         mine, theirs = first.ident(), second.ident()
@@ -110,7 +112,7 @@ def test_no_disk_is_lost_unnoticed_once_anybody_may_vote(meetings: int) -> None:
             for one, other in PAIRS:
                 said = group.meet(one, other)
                 if wiped in (one, other):
-                    assert "another data directory" in (said[1] if one == wiped else said[0] or "")
+                    assert (said[1] if one == wiped else said[0]) == Rejection(f"{lost_text(wiped)}. {KEEP}", OUTDATED)
         assert not group.nodes[wiped].is_formed
         assert {group.nodes[id].cluster_id for id in IDS if id != wiped} == {
             group.nodes[voters[0]].cluster_id or b""
@@ -126,23 +128,23 @@ def test_nodes_of_two_clusters_refuse_each_other() -> None:
     two.nodes = {id: two.open(id) for id in two.ids}
     two.meet("n1", "n2")
     said = one.nodes["n1"].judge(two.nodes["n2"].ident())
-    assert said == "n2 belongs to another cluster than n1"
+    assert said == Rejection(other_cluster_text("n2", "n1"))
 
 
 def test_who_is_not_listed_or_has_our_name_is_refused() -> None:
     group = Group()
     ident = group.nodes["n2"].ident()
     n1 = group.nodes["n1"]
-    assert "not in cluster.peers" in (n1.judge(attrs.evolve(ident, node_id="n9")) or "")
-    assert "same node.id" in (n1.judge(attrs.evolve(ident, node_id="n1")) or "")
-    assert "no incarnation" in (n1.judge(attrs.evolve(ident, incarnation=None)) or "")
+    assert "not in cluster.peers" in str(n1.judge(attrs.evolve(ident, node_id="n9")))
+    assert "same node.id" in str(n1.judge(attrs.evolve(ident, node_id="n1")))
+    assert "no incarnation" in str(n1.judge(attrs.evolve(ident, incarnation=None)))
     assert n1.waits_for == ["n2", "n3"]
 
 
 def test_a_directory_of_another_node_is_refused() -> None:
     group = Group()
     group.disks["n2"] = group.disks["n1"]
-    with pytest.raises(ConfigError, match='belongs to "n1"'):
+    with pytest.raises(ConfigError, match=r'node.id is "n2".*"n1"'):
         group.open("n2")
 
 
@@ -158,7 +160,13 @@ def test_a_changed_list_counts_for_nothing_once_formed() -> None:
     n1, n2, n4 = group.nodes["n1"], group.nodes["n2"].ident(), group.nodes["n4"].ident()
     assert n1.judge(n4) is None, "it may wait to be added"
     assert "has data of another cluster" in str(n1.judge(attrs.evolve(n4, cluster_id=b"c" * 16)))
-    assert "n4 was removed from the cluster" in str(n1.judge(attrs.evolve(n4, cluster_id=n2.cluster_id)))
+    removed = attrs.evolve(n4, cluster_id=n2.cluster_id)
+    suspected = n1.judge(removed)
+    n1.is_gone = lambda name, _index: name == "n4"
+    confirmed = n1.judge(removed)
+    assert suspected is not None
+    assert confirmed is not None
+    assert (suspected.code, confirmed.code) == (OUTDATED, REMOVED)
     group.ids = ["n1", "n4"]
     group.disks["n1"] = SimDisk()
     group.nodes["n1"], group.nodes["n4"] = group.open("n1"), group.open("n4")
@@ -187,7 +195,7 @@ def test_who_has_lost_its_log_does_not_start(ids: list[str]) -> None:
         group.meet(one, other)
     group.restart("n1")  # a stop between the two: it has promised nothing yet
     group.nodes["n1"].begin_log()
-    with pytest.raises(DataDamaged, match=r"raft/ is missing or empty.*restore a backup.*run tq cluster rebuild"):
+    with pytest.raises(DataDamaged, match=r"raft/ is missing or empty.*tq cluster rebuild.*restore a backup"):
         group.restart("n1")
     assert group.open("n1", has_journal=True).is_formed
 
@@ -207,7 +215,7 @@ def test_who_names_a_later_admission_is_heard_and_the_log_decides_when_there_is_
     lost = attrs.evolve(founder, incarnation=b"x" * 16)
     rebuilt = attrs.evolve(lost, admitted_index=9)
     assert (n1.judge(founder), n1.judge(rebuilt)) == (None, None)
-    assert "run tq cluster rebuild" in (n1.judge(lost) or "")
+    assert "`tq cluster rebuild`" in str(n1.judge(lost))
     asked: list[tuple[str, bytes, int]] = []
 
     def refusal(name: str, incarnation: bytes, index: int) -> str | None:
@@ -215,11 +223,11 @@ def test_who_names_a_later_admission_is_heard_and_the_log_decides_when_there_is_
         return "rebuilt" if incarnation == founder.incarnation else None
 
     n1.refusal = refusal
-    assert (n1.judge(founder), n1.judge(rebuilt)) == (f"rebuilt. {KEEP}", None)
+    assert (n1.judge(founder), n1.judge(rebuilt)) == (Rejection(f"rebuilt. {KEEP}", OUTDATED), None)
     assert asked[1] == ("n2", b"x" * 16, 9)
     assert n1.is_ruled_out(founder)
     assert not n1.is_ruled_out(rebuilt)
-    assert "another cluster" in (n1.judge(attrs.evolve(rebuilt, cluster_id=b"o" * 16)) or "")
+    assert "another cluster" in str(n1.judge(attrs.evolve(rebuilt, cluster_id=b"o" * 16)))
 
 
 def test_a_disk_that_fails_stops_the_node_before_it_says_who_it_is() -> None:
@@ -255,7 +263,7 @@ def restored(*ids: str) -> Group:
     for id in ids:
         group.disks[id] = SimDisk()
         begin_restoring(group.disks[id], group.random, id)
-        with pytest.raises(ConfigError, match="interrupted: run tq restore again"):
+        with pytest.raises(ConfigError, match=r"interrupted.*`tq restore`"):
             group.open(id, has_journal=True)
         group.disks[id].make_directory("raft")
         finish_restoring(group.disks[id], 1_000)
@@ -282,7 +290,7 @@ def test_the_others_join_the_restored_one_which_promises_last(order: list[tuple[
 def test_who_was_restored_does_not_wait_for_a_cluster_that_is_not_there() -> None:
     group = restored("n1")
     group.ids = [*IDS, "n4"]
-    with pytest.raises(ConfigError, match=r"lists 4 nodes, but 1, 3, 5 or 7 begin a cluster.*list one less"):
+    with pytest.raises(ConfigError, match=r"lists 4 nodes.*1, 3, 5 or 7.*`tq cluster add`"):
         group.open("n1", has_journal=True)
     group.ids = IDS
     assert group.open("n1", has_journal=True).waits_for == ["n2", "n3"]
@@ -300,7 +308,7 @@ def test_a_version_that_does_not_know_of_it_forms_nothing() -> None:
         old = attrs.evolve(n2.ident(), admitted_index=0)
         group.nodes["n3"].judge(old)
         said = n1.judge(old)
-    assert "its version of tq is too old" in (said or "")
+    assert "its version of tq is too old" in str(said)
     assert n1.cluster_id is None
     assert not any(node.is_formed for node in group.nodes.values())
 
@@ -309,11 +317,11 @@ def test_of_two_restored_ones_one_has_to_go() -> None:
     group = restored("n1", "n2")
     for _ in range(3):
         assert all(
-            "n1 and n2 were both restored" in (said or "") or "n2 and n1 were" in (said or "")
+            "n1 and n2 were both restored" in str(said) or "n2 and n1 were" in str(said)
             for said in group.meet("n1", "n2")
         )
         group.meet("n1", "n3")
-        assert "were both restored" in (group.meet("n2", "n3")[1] or "")
+        assert "were both restored" in str(group.meet("n2", "n3")[1])
     assert not any(node.cluster_id for node in group.nodes.values())
     group.disks["n2"] = SimDisk()
     group.nodes["n2"] = group.open("n2")

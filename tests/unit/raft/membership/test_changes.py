@@ -9,6 +9,7 @@ from tests.unit.raft.rig import journal_on
 from tests.unit.raft.scripted_peers import Desk
 from tq.errors import Backpressure, InvalidRequest
 from tq.raft.log import voter_lists
+from tq.raft.log.damage_messages import lost_text
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import Admission, Voters
 from tq.raft.membership.changes import Voting
@@ -75,7 +76,7 @@ def test_a_replacement_is_two_lists_and_the_second_waits_until_the_first_is_comm
     assert voting.admitted["n2"] == Admission(OLD["n2"], 0)
 
 
-@pytest.mark.parametrize(("name", "why"), [("n1", "this one leads"), ("n9", "one of n1, n2, n3"), ("", "one of")])
+@pytest.mark.parametrize(("name", "why"), [("n1", "running leader"), ("n9", "members n1, n2, n3"), ("", "one of")])
 def test_who_cannot_be_replaced(journal, name, why):
     with pytest.raises(InvalidRequest, match=why):
         voting_on(journal).replace(name, NEW, 1, waits=False)
@@ -83,13 +84,13 @@ def test_who_cannot_be_replaced(journal, name, why):
 
 def test_of_two_none_is_replaced(journal):
     voting = Voting("n1", ("n1", "n2"), journal, {id: OLD[id] for id in ("n1", "n2")})
-    with pytest.raises(InvalidRequest, match="a group of 3 or more"):
+    with pytest.raises(InvalidRequest, match="at least 3 voters"):
         voting.replace("n2", NEW, 1, waits=False)
 
 
 def test_who_is_added_is_known_by_its_directory(journal):
     voting = voting_on(journal)
-    with pytest.raises(InvalidRequest, match="the data directory of n4 must be known"):
+    with pytest.raises(InvalidRequest, match=r"incarnation.*n4"):
         voting.change(["n1", "n2", "n3", "n4"], 1, waits=False)
     index = append(journal, voting.change(["n1", "n2", "n3", "n4"], 1, waits=False, incarnation=NEW))
     voting.take()
@@ -104,9 +105,7 @@ def test_a_group_takes_nine_members(journal):
     for number in range(4, 10):
         index = append(journal, voting.add(f"n{number}", NEW, (), {}, journal.last_index, waits=False))
         voting.take()
-    with pytest.raises(
-        InvalidRequest, match="the cluster has 9 members and takes no more: before you add n10, let one go"
-    ):
+    with pytest.raises(InvalidRequest, match=r"n10.*9 members.*`tq cluster remove"):
         voting.add("n10", NEW, (), {}, index, waits=False)
 
 
@@ -130,14 +129,14 @@ def test_only_what_is_committed_rules_a_directory_out(journal):
     voting = voting_on(journal)
     old = OLD["n2"]
     assert voting.refusal("n2", old, 0, 1) is None
-    assert "than when the cluster was formed" in (voting.refusal("n2", NEW, 0, 1) or "")
+    assert voting.refusal("n2", NEW, 0, 1) == lost_text("n2")
     assert voting.refusal("n2", NEW, 5, 1) is None, "a later entry may admit it"
     assert voting.refusal("n9", NEW, 0, 1) is None
     first = append(journal, voting.replace("n2", NEW, 1, waits=False))
     voting.take()
     assert voting.refusal("n2", old, 0, 1) is None, "the list may be cut away"
     assert voting.refusal("n2", NEW, first, 1) is None
-    assert f"which entry {first} of the log admits" in (voting.refusal("n2", old, 0, first) or "")
+    assert f"(log entry {first})" in (voting.refusal("n2", old, 0, first) or "")
     assert voting.refusal("n2", NEW, first, first) is None
     assert voting.refusal("n2", b"x" * 16, first, first) is not None
 
@@ -146,7 +145,7 @@ def test_a_lost_directory_is_told_from_a_rebuilt_one_where_the_cluster_was_resto
     """There the list says of all nodes by which entry they came."""
     begun = append(journal, voter_lists.encode(OLD, {id: Admission(disk, 1) for id, disk in OLD.items()}))
     voting = voting_on(journal)
-    assert "than when the cluster was formed" in (voting.refusal("n2", NEW, 0, begun) or "")
+    assert voting.refusal("n2", NEW, 0, begun) == lost_text("n2")
     append(journal, voting.replace("n2", NEW, begun, waits=False))
     voting.take()
     assert "was rebuilt on another data directory" in (voting.refusal("n2", OLD["n2"], 0, journal.last_index) or "")

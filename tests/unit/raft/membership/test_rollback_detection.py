@@ -8,14 +8,18 @@ import attrs
 import pytest
 
 from tq.errors import DataDamaged, StorageFailed
+from tq.raft.log.damage_messages import older_text
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.membership.rollback_detection import FILE_NAME, MarkBook
+from tq.raft.transport.frames import OUTDATED
+from tq.raft.transport.peer_connection import Rejection
 from tq.raft.transport.rollback_tokens import MARKS_MAX, Marks
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
 IDS = ["n1", "n2", "n3"]
 RANDOM = SeededRandom(1)
+OLDER_COPY = Rejection(older_text("n2"), OUTDATED)
 
 
 class Group:
@@ -40,7 +44,7 @@ class Group:
     def copy(self, id: str) -> SimDisk:
         return copy.deepcopy(self.disks[id])
 
-    def n3_says(self) -> str | None:
+    def n3_says(self) -> Rejection | None:
         """Of n2."""
         return self.nodes["n3"].judge(self.nodes["n2"].ident())
 
@@ -68,9 +72,9 @@ def test_an_older_copy_is_refused_however_often_it_is_started(group: Group, star
     latest, group.disks["n2"] = group.disks["n2"], older
     for _ in range(3 * MARKS_MAX):
         group.restart("n2")
-        assert "older copy" in (group.n3_says() or "")
+        assert group.n3_says() == OLDER_COPY
     group.restart("n3")
-    assert "older copy" in (group.n3_says() or "")
+    assert group.n3_says() == OLDER_COPY
 
     group.disks["n2"] = latest  # as it should have been
     group.restart("n2")
@@ -83,7 +87,7 @@ def test_a_copy_that_was_made_while_the_broker_ran_is_noticed_by_the_marks_of_th
     assert group.n3_says() is None
     group.disks["n2"] = older
     group.restart("n2")
-    assert "older copy" in (group.n3_says() or "")
+    assert group.n3_says() == OLDER_COPY
 
 
 def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Group) -> None:
@@ -96,7 +100,7 @@ def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Grou
     assert group.n3_says() is None
     for ident in late[:-1]:
         for _ in range(2):
-            assert "older copy" in (group.nodes["n3"].judge(ident) or "")
+            assert group.nodes["n3"].judge(ident) == OLDER_COPY
         assert group.n3_says() is None
     group.restart("n2")
     assert group.n3_says() is None

@@ -39,13 +39,13 @@ def test_other_frames_come_between_the_pieces_of_a_message() -> None:
     ("frame", "says"),
     [
         (encode_frame(99, b""), "type 99"),
-        (encode_frame(WHOLE, b""), "no channel"),
-        (encode_frame(WHOLE, b"\x09x"), "no channel"),
-        (encode_frame(CHUNK, b"\0"), "whether more come"),
-        (encode_frame(CHUNK, b"\0\x07x"), "whether more come"),
+        (encode_frame(WHOLE, b""), "unknown channel"),
+        (encode_frame(WHOLE, b"\x09x"), "unknown channel"),
+        (encode_frame(CHUNK, b"\0"), "continuation flag"),
+        (encode_frame(CHUNK, b"\0\x07x"), "continuation flag"),
         (encode_frame(PING, b"123"), "3 bytes"),
         (encode_frame(CHUNK, b"\0\0a") + encode_frame(CHUNK, b"\x01\0b"), "another message"),
-        ((limits.PEER_CHUNK_BYTES + 100).to_bytes(4) + b"\x04", "at most"),
+        ((limits.PEER_CHUNK_BYTES + 100).to_bytes(4) + b"\x04", "the limit is"),
     ],
 )
 def test_what_is_not_ours_is_refused(frame: bytes, says: str) -> None:
@@ -56,12 +56,12 @@ def test_what_is_not_ours_is_refused(frame: bytes, says: str) -> None:
 def test_a_message_of_pieces_is_bounded() -> None:
     box = opened(message_bytes_max=100)
     assert feed(box, encode_frame(CHUNK, b"\0\0" + b"x" * 100)) == []
-    with pytest.raises(ProtocolError, match="more than 100"):
+    with pytest.raises(ProtocolError, match="limit of 100"):
         feed(box, encode_frame(CHUNK, b"\0\0x"))
 
 
 def test_before_the_peer_is_known_frames_are_small() -> None:
-    with pytest.raises(ProtocolError, match="at most"):
+    with pytest.raises(ProtocolError, match="the limit is"):
         feed(Inbox(), encode_frame(IDENT, b"x" * IDENT_BYTES_MAX))
 
 

@@ -95,7 +95,7 @@ def test_a_proof_sent_back_to_its_maker_is_refused() -> None:
     """Reflection: a stranger dials us while we dial it, and hands us our own answers."""
     dialer, _ = pair()
     hello = dialer.data_to_send()
-    with pytest.raises(ProtocolError, match="our own nonce"):
+    with pytest.raises(ProtocolError, match="nonce"):
         dialer.receive(hello + b"\0" * PROOF_BYTES)
     dialer, _ = pair()
     acceptor = Handshake(Side.ACCEPTOR, SECRET, SeededRandom(4))

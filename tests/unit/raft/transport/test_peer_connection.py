@@ -9,11 +9,10 @@ from tq.broker.core.deadlines import Deadlines
 from tq.errors import ProtocolError
 from tq.model import cbor
 from tq.protocol.frames import encode_frame
-from tq.raft.log.damage_messages import KEEP, lost_text, older_text, removed_text
 from tq.raft.transport import frames
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.peer_connection import Ident, Link
+from tq.raft.transport.peer_connection import Ident, Link, Rejection
 from tq.raft.transport.rollback_tokens import Marks
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
@@ -23,7 +22,7 @@ N1 = Ident(CLUSTER, "n1", b"1" * 16, "n2")
 N2 = Ident(CLUSTER, "n2", b"2" * 16, "")
 
 
-def anyone(_ident: Ident) -> str | None:
+def anyone(_ident: Ident) -> Rejection | None:
     return None
 
 
@@ -78,7 +77,7 @@ def test_a_message_against_the_stream_is_refused() -> None:
     pair = Pair()
     pair.move()
     pair.acceptor.outbox.push(frames.CHANNEL_RAFT, b"the wrong way")
-    with pytest.raises(ProtocolError, match="the other way"):
+    with pytest.raises(ProtocolError, match="wrong direction"):
         pair.move()
     assert pair.dialer.is_over
 
@@ -86,8 +85,8 @@ def test_a_message_against_the_stream_is_refused() -> None:
 @pytest.mark.parametrize(
     ("n1", "n2", "says"),
     [
-        (attrs.evolve(N1, to_id="n3"), N2, "takes this node for n3"),
-        (N1, attrs.evolve(N2, node_id="n9"), "takes this node for n2"),
+        (attrs.evolve(N1, to_id="n3"), N2, "to n3, but reached n2"),
+        (N1, attrs.evolve(N2, node_id="n9"), "to n2, but reached n9"),
     ],
 )
 def test_a_node_that_is_not_meant_is_refused(n1: Ident, n2: Ident, says: str) -> None:
@@ -97,7 +96,7 @@ def test_a_node_that_is_not_meant_is_refused(n1: Ident, n2: Ident, says: str) ->
 
 
 def test_the_judge_is_asked_and_its_word_reaches_the_peer() -> None:
-    pair = Pair(judge=lambda ident: f"{ident.node_id} belongs to another cluster")
+    pair = Pair(judge=lambda ident: Rejection(f"{ident.node_id} belongs to another cluster"))
     with pytest.raises(ProtocolError, match="another cluster"):
         pair.move()
     pair.dialer.receive(pair.acceptor.farewell("n1 belongs to another cluster"))
@@ -105,15 +104,9 @@ def test_the_judge_is_asked_and_its_word_reaches_the_peer() -> None:
     assert pair.dialer.is_over
 
 
-@pytest.mark.parametrize(
-    ("why", "code"),
-    [
-        (removed_text("n1"), REMOVED), (removed_text("n3"), b""), (older_text("n1"), OUTDATED),
-        (f"{lost_text('n1')}. {KEEP}", OUTDATED), ("n1 has data of another cluster", b""),
-    ],
-)  # fmt: skip
-def test_a_code_says_what_a_refusal_means_whatever_the_words_are(why: str, code: bytes) -> None:
-    pair = Pair(judge=lambda _: why)
+@pytest.mark.parametrize("code", [REMOVED, OUTDATED, b""])
+def test_a_code_says_what_a_refusal_means_whatever_the_words_are(code: bytes) -> None:
+    pair = Pair(judge=lambda _: Rejection("n1 was removed from the cluster", code))
     with pytest.raises(ProtocolError):
         pair.move()
     pair.dialer.receive(pair.acceptor.farewell("other words"))
@@ -143,7 +136,7 @@ def test_nothing_comes_before_ident_and_ident_comes_once() -> None:
     pair.acceptor.receive(pair.dialer.data_to_send())
     pair.dialer.receive(pair.acceptor.data_to_send())
     proof_and_ident = pair.dialer.data_to_send()
-    with pytest.raises(ProtocolError, match="did not say who"):
+    with pytest.raises(ProtocolError, match="IDENT"):
         pair.acceptor.receive(proof_and_ident[:32] + encode_frame(frames.WHOLE, b"\0x"))
     pair = Pair()
     pair.move()
@@ -183,7 +176,7 @@ MARKS = Marks(3, (b"c" * 8, b"b" * 8, b"a" * 8))
 def test_who_dials_tells_its_marks_before_any_message() -> None:
     judged: list[Marks | None] = []
 
-    def judge(ident: Ident) -> str | None:
+    def judge(ident: Ident) -> Rejection | None:
         judged.append(ident.marks)
         return None
 
@@ -198,7 +191,9 @@ def test_who_dials_tells_its_marks_before_any_message() -> None:
 
 
 def test_who_is_refused_for_its_marks_is_told_and_says_nothing_more() -> None:
-    pair = Pair(n1=attrs.evolve(N1, marks=MARKS), judge=lambda ident: "an older copy" if ident.marks else None)
+    pair = Pair(
+        n1=attrs.evolve(N1, marks=MARKS), judge=lambda ident: Rejection("an older copy") if ident.marks else None
+    )
     with pytest.raises(ProtocolError, match="an older copy"):
         pair.move()
     assert pair.acceptor.is_over

@@ -8,7 +8,7 @@ import attrs
 
 from tq.errors import ProtocolError
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.peer_connection import Ident, Link
+from tq.raft.transport.peer_connection import Ident, Link, Rejection
 from tq.raft.transport.peer_table import PeerTable
 from tq.raft.transport.rejected_peers import EXPIRY_MS, NODES_MAX
 from tq.sim.clock import VirtualClock
@@ -27,7 +27,7 @@ class Node:
         self.clock = VirtualClock()
         self.table = PeerTable(
             me=lambda: Ident(b"c" * 16, "n1", b"i" * 16, ""), peers=["n2"], secret=SECRET,
-            judge=lambda ident: None if ident == MEMBER else ADVICE, on_message=lambda *_: None,
+            judge=lambda ident: None if ident == MEMBER else Rejection(ADVICE), on_message=lambda *_: None,
             on_change=lambda *_: None, on_gone=lambda _: None, stop=lambda _: None, clock=self.clock,
             random=SeededRandom(1),
         )  # fmt: skip

@@ -14,7 +14,7 @@ from tq import limits
 from tq.raft.transport import stream, tcp
 from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, Inbox
 from tq.raft.transport.handshake import Handshake, Side
-from tq.raft.transport.peer_connection import Ident, Link
+from tq.raft.transport.peer_connection import Ident, Link, Rejection
 from tq.raft.transport.peer_table import PeerTable
 from tq.raft.transport.reconnect import STUCK_MS
 from tq.raft.transport.tcp import PeerTransport
@@ -48,7 +48,7 @@ class Peer:
     """One node of a pair."""
 
     def __init__(
-        self, name: str, secret: bytes = SECRET, judge: Callable[[Ident], str | None] = lambda _: None
+        self, name: str, secret: bytes = SECRET, judge: Callable[[Ident], Rejection | None] = lambda _: None
     ) -> None:
         self.name = name
         self.secret = secret
@@ -158,7 +158,7 @@ async def test_another_secret_reaches_nobody(pair: tuple[Peer, Peer]) -> None:
 
 async def test_a_refusal_is_told_to_who_dialed(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
-    two.judge = lambda ident: f"{ident.node_id} has another data directory"
+    two.judge = lambda ident: Rejection(f"{ident.node_id} has another data directory")
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
         with trio.fail_after(30):
             while to_two.statistics()["n2"]["reason"] != "the peer refused: n1 has another data directory":
@@ -171,7 +171,7 @@ async def test_connections_with_who_is_ruled_out_end_and_nothing_more_is_given_o
         await one.until(lambda: reaches(to_two, "n2"))
         await two.until(lambda: reaches(to_one, "n1"))
         await one.until(lambda: len(to_two._heard) == 1)
-        one.judge = lambda ident: "it was rebuilt"
+        one.judge = lambda ident: Rejection("it was rebuilt")
         assert to_one.send("n1", CHANNEL_RAFT, b"under way")
         to_two.drop(lambda ident: ident.node_id == "n2")
         await one.until(lambda: ("n2", False) in one.changes)

@@ -119,8 +119,8 @@ def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays(
     error = error_of("T" * 500, "é" * 100_000, "α" * 100_000 + "the last line")
     assert limits.ERROR_TEXT_BYTES_MAX - 10 <= sum(len(text.encode()) for text in error) <= limits.ERROR_TEXT_BYTES_MAX
     assert error[2].endswith("the last line")
-    assert "(cut)" in error[1]
-    assert "(cut)" in error[2]
+    assert "(truncated)" in error[1]
+    assert "(truncated)" in error[2]
 
 
 @pytest.mark.parametrize("trace", ["", "short", "t" * 16_000])

@@ -178,6 +178,6 @@ async def test_messages_before_the_end_are_read_first() -> None:
 async def test_another_protocol_is_told_as_such() -> None:
     peer = Peer()
     peer.socket.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-    with pytest.raises(Lost, match="does not speak the tq protocol"):
+    with pytest.raises(Lost, match="tq protocol"):
         await peer.connection.greet("w")
     peer.close()
