@@ -79,7 +79,7 @@ def _asked(option: str, addresses: str | None, count: int) -> list[str]:
     found = [] if addresses is None else [address.strip() for address in addresses.split(",")]
     if found and len(found) != count:
         raise ConfigError(
-            f"{option} names {len(found)} addresses for {count} nodes: give one for each, with commas between"
+            f"{option} needs one address per node: expected {count}, got {len(found)}. Separate them with commas."
         )
     return found
 
@@ -114,7 +114,7 @@ class Ports:
                 found: int = probe.getsockname()[1]
                 if self._hold(found):
                     return found
-        raise ConfigError(f"no port of {HOST} is free: stop another program, or use --listen HOST:PORT")
+        raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
     def _hold(self, port: int) -> bool:
         holder = socket.socket()
@@ -153,7 +153,7 @@ class Brokers:
         }
 
     def _lost(self, child: Child, how: str) -> None:
-        self._say("dev", f"{child.name} {how}; the others go on. Start it again: tq dev --start {child.name}")
+        self._say("dev", f"{child.name} {how}. Restart it with `tq dev --start {child.name}`.")
 
     async def start(self, nursery: trio.Nursery, ended: trio.Event) -> bool:
         """All of them. False: it does not come to that they serve."""
@@ -169,7 +169,7 @@ class Brokers:
                 await trio.sleep(POLL_S)
             return False
         late = [name for name, place in self._places.items() if await _role(place) is None]
-        self._say("dev", f"{' and '.join(late)} did not serve within {READY_S:g} s")
+        self._say("dev", f"{' and '.join(late)} did not become ready within {READY_S:g} s")
         return False
 
     async def act(self, nursery: trio.Nursery, line: str) -> str:
@@ -178,16 +178,16 @@ class Brokers:
         if verb == "kill":
             child = self._child(await self._leader() if name == LEADER else name)
             if not child.is_alive:
-                raise ConfigError(f"{child.name} does not run: tq dev --start {child.name}")
+                raise ConfigError(f"{child.name} is not running. Start it with `tq dev --start {child.name}`.")
             child.kill()
             await child.ended()
-            self._say("dev", f"{child.name} was killed; the others go on. Start it again: tq dev --start {child.name}")
-            return f"{child.name} was killed with -9"
+            self._say("dev", f"{child.name} was killed. Restart it with `tq dev --start {child.name}`.")
+            return f"{child.name} was killed with SIGKILL"
         missing = [
             child for child in (self._children.values() if name == ALL else [self._child(name)]) if not child.is_alive
         ]
         if not missing:
-            raise ConfigError("all nodes run" if name == ALL else f"{name} runs already")
+            raise ConfigError("all nodes are already running" if name == ALL else f"{name} is already running")
         for child in missing:
             await child.start(nursery)
         names = " and ".join(child.name for child in missing)
@@ -195,18 +195,21 @@ class Brokers:
             while None in [await _role(self._places[child.name]) for child in missing]:
                 await trio.sleep(POLL_S)
             return f"{names} started"
-        return f"{names} started, but not ready yet: too few nodes run, or see the log of tq dev"
+        return (
+            f"{names} started, but did not become ready within {READY_S:g} s. "
+            "Check that a majority of the nodes are running, and see the output of `tq dev` for errors."
+        )
 
     def _child(self, name: str) -> Child:
         if name not in self._children:
-            raise ConfigError(f"there is no node {name!r}; there are {', '.join(self._children)}")
+            raise ConfigError(f"unknown node {name!r}. The nodes are {', '.join(self._children)}.")
         return self._children[name]
 
     async def _leader(self) -> str:
         for name, place in self._places.items():
             if await _role(place) == LEADER:
                 return name
-        raise ConfigError("the cluster has no leader now: name a node, or try again in a moment")
+        raise ConfigError("the cluster currently has no leader. Specify a node by name, or try again in a moment.")
 
     async def stop(self) -> None:
         async with trio.open_nursery() as nursery:

@@ -32,7 +32,7 @@ async def serve(port: str, act: Callable[[str], Awaitable[str]], say: Callable[[
         try:
             await listener.bind(name_of(port))
         except OSError as error:  # not on this system; all else works without it
-            say(f"--kill and --start will not find this cluster ({error.strerror})")
+            say(f"cannot open the control socket ({error.strerror}), so `--kill` and `--start` will not work")
             return
         listener.listen(4)
         while True:
@@ -66,11 +66,14 @@ def ask(ports: Sequence[str], line: str) -> str:
                 asker.sendall(line.encode())
                 answer = asker.recv(LINE_BYTES_MAX).decode("utf-8", "replace")
             except OSError as error:
-                raise ConfigError(f"tq dev has not answered ({error.strerror or error})") from error
+                raise ConfigError(f"the running `tq dev` did not respond: {error.strerror or error}") from error
             if answer.startswith(DONE):
                 return answer.removeprefix(DONE)
-            raise ConfigError(answer or "tq dev has ended meanwhile")
-    raise ConfigError("no tq dev --nodes N runs here: start one, or name its first broker with --listen or TQ_BROKERS")
+            raise ConfigError(answer or "the running `tq dev` exited before it responded")
+    raise ConfigError(
+        "cannot find a running `tq dev` cluster. Start one with `tq dev --nodes 3`, or pass the address of its first "
+        "broker in `--listen` or TQ_BROKERS."
+    )
 
 
 def _is_ours(credentials: bytes) -> bool:

@@ -99,7 +99,9 @@ def _folder(data: Path | None) -> Iterator[Path]:
     try:
         folder = tempfile.TemporaryDirectory(prefix="tq-dev-")
     except OSError as error:
-        raise ConfigError(f"no temporary folder can be made ({error.strerror}): name one with --data DIR") from error
+        raise ConfigError(
+            f"cannot create a temporary data directory: {error.strerror}. Choose a directory with `--data DIR`."
+        ) from error
     with folder as name:
         yield Path(name)
 
@@ -127,7 +129,7 @@ async def _serve(
 
     def ended(child: Child, how: str) -> None:
         if end.by is None:
-            say("dev", f"the {child.name} {how}; its last lines are above. Everything is stopped")
+            say("dev", f"the {child.name} {how}. See its output above. Shutting down.")
             end.by = child
             end.came.set()
 
@@ -192,8 +194,8 @@ def worker_command(plan: Plan, places: Sequence[Places]) -> list[str]:
 
 def banner(plan: Plan, places: Sequence[Places], folder: Path, environ: Mapping[str, str]) -> list[str]:
     """What was started, and what to type next."""
-    again = ", and starts again when its files change" if plan.reload else ""
-    kept = "kept" if plan.data is not None else "removed at the end; --data DIR keeps it"
+    again = " and restarts when your code changes" if plan.reload else ""
+    kept = "kept on exit" if plan.data is not None else "deleted on exit; use --data DIR to keep it"
     is_cluster = len(places) > 1
     lines = [f"web UI at http://{place.page}" for place in places[:1] if place.page]
     lines += [
@@ -210,5 +212,5 @@ def banner(plan: Plan, places: Sequence[Places], folder: Path, environ: Mapping[
     )
     if is_cluster:
         lines.append("  tq dev --kill leader; tq cluster-status; tq dev --start all")
-    lines.append(f"Ctrl-C stops {'all of it' if is_cluster else 'both'}")
+    lines.append(f"Ctrl-C stops the {'brokers' if is_cluster else 'broker'} and the worker")
     return lines

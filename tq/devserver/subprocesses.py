@@ -89,7 +89,7 @@ class Child:
         with trio.move_on_after(STOP_S) as patience:
             await process.wait()
         if patience.cancelled_caught:
-            self._say("dev", f"{self.name} did not end within {STOP_S:g} s: kill -9")
+            self._say("dev", f"{self.name} did not exit within {STOP_S:g} s, sending SIGKILL")
         self.kill()
         await process.wait()
         with trio.move_on_after(OUTPUT_END_S):
@@ -111,7 +111,7 @@ class Child:
         finally:
             os.close(pipe)
         if not self._is_asked:
-            self._on_end(self, f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}")
+            self._on_end(self, f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
 
     async def _pass_on(self, process: trio.Process) -> None:
         assert process.stdout is not None

@@ -166,16 +166,24 @@ class SimulatedShell(Runner):
         """Raises WaitTimeout: who waits since then would do so for ever."""
         if why := self._why_calm(began_ms):
             waited_s = (self._world.now_ms - began_ms) / 1000
-            raise WaitTimeout(f"nothing has happened for {waited_s:g} s, and nothing is going to: {why}")
+            raise WaitTimeout(
+                f"stopped waiting after {waited_s:g} s of virtual time because the wait would never end: {why}"
+            )
 
     def _why_calm(self, began_ms: int) -> str:
         """Why nothing is going to happen any more, so that a wait without a time-out would never end."""
         if self._world.now_ms - began_ms <= CALM_MS:
             return ""
         if any(isinstance(loop, BatonLoop) and loop.is_held_up for loop in self._world.loops.values()):
-            return "a handler holds up its event loop, on which others are to go on. Await instead: handle.aresult()"
+            return (
+                "a handler is blocking the event loop that other handlers need. Use `await handle.aresult()` instead "
+                "of a blocking call."
+            )
         if is_calm(self._world):
-            return "no handler runs, nothing is due later. Is there a worker for this type and queue? explain() tells what the task waits for"
+            return (
+                "no task can make progress and nothing is scheduled. Is there a worker for this type and queue? "
+                "`explain()` shows what the task is waiting for."
+            )
         return ""
 
     @property

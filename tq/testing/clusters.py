@@ -121,7 +121,7 @@ class Cluster(Simulation):
         """
         name = self._name(node)
         if self._world.hosts[name].is_up:
-            raise InvalidState(f"{name} runs")
+            raise InvalidState(f"cannot restart {name}: it is already running")
         self._world.start(name)
 
     def partition(self, *groups: list[Any] | tuple[Any, ...] | set[Any]) -> None:
@@ -145,7 +145,7 @@ class Cluster(Simulation):
         seen: set[str] = set()
         for group in named:
             if group & seen:
-                raise InvalidRequest.of("groups", sorted(group & seen), "stand in two groups")
+                raise InvalidRequest.of("groups", sorted(group & seen), "a name must not appear in two groups")
             seen |= group
         rest = set(self.nodes) - seen
         named += [rest] if rest else []
@@ -167,7 +167,7 @@ class Cluster(Simulation):
         if node == "leader":
             leader = self.leader
             if leader is None:
-                raise InvalidState("nobody leads now: elect() waits for a leader")
+                raise InvalidState("the cluster currently has no leader. Call `elect()` to wait for one.")
             return leader
         if node not in self._world.hosts and node != CLIENT and not any(node == one.name for one in self._workers):
             raise InvalidRequest.of("node", node, f'must be "leader" or one of {", ".join(self.nodes)}')
@@ -178,7 +178,7 @@ class Cluster(Simulation):
         if name not in self._world.hosts:
             raise InvalidRequest.of("node", node, f'must be "leader" or one of {", ".join(self.nodes)}')
         if not self._world.hosts[name].is_up:
-            raise InvalidState(f"{name} does not run")
+            raise InvalidState(f"node {name} is not running. Start it with `restart({name!r})`.")
         return name
 
     # ---- the verdict --------------------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ class _Run(MemoryBroker):
     def _check(self, id: bytes) -> None:
         """Raises AssertionError."""
         leader = self._world.leader()
-        assert leader is not None, "a single node leads"
+        assert leader is not None, "a single-node broker is always the leader"
         txn, rows = self._world.broker(leader).txn, []
         cursor: bytes | None = b""
         while cursor is not None:
@@ -52,18 +52,19 @@ class _Run(MemoryBroker):
             rows += [step_record.read(row) for _time_ms, row in page or ()]
         counts = Counter(row.key for row in rows if row.kind is Kind.RESULT)
         again = [row.name for row in rows if counts[row.key] > 1]
-        assert not again, f"step {again[0]} was stored, and ran again"
+        assert not again, f"step {again[0]} ran again after its result was stored"
         runs = [context for context in self._world.contexts if context is not None and context.id_bytes == id]
         called = [context for context in runs if context.codec]  # not when the workflow has ended that it returned
         twins = sorted(name for context in called if context.memory for name in context.memory.twins.names)
         assert not twins, (
-            f"parallel branches call step {twins[0]} with equal arguments and get different results, which a later "
-            "run may swap: say what each call is known by, step(key=...)"
+            f"concurrent branches called step {twins[0]} with equal arguments and got different results, so a replay "
+            "could swap the results. Give each call its own key with `step(key=...)`."
         )
         last = max(called, key=lambda context: context.fence)
         assert not last.is_rerun, (
-            "the last run did not ask for all that earlier ones had done: a step has other arguments each time, or "
-            "chance decides outside of steps which ones there are"
+            "the task is not deterministic: its last run skipped steps that an earlier run had stored. Either a step "
+            "gets different arguments on each run, or code outside of steps chooses different steps. Move randomness, "
+            "clock reads and I/O into steps."
         )
 
 
@@ -96,7 +97,7 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
         with _Run(1, check=False, answers=answers) as run:
             try:
                 end, _ = run.end_of(task, args, kwargs, number)
-                assert end == expected, f"it came to {end!r:.200}, and to {expected!r:.200} without a crash"
+                assert end == expected, f"the outcome was {end!r:.200} after a crash, but {expected!r:.200} without one"
             except AssertionError as error:
-                error.add_note(f"with a worker that died at write {number} of {count}")
+                error.add_note(f"the worker was killed just before write {number} of {count}")
                 raise

@@ -197,7 +197,9 @@ class BatonLoop(ABC):
                 self._back.acquire()
             self._is_here = False
         if self._failure is not None:
-            raise InternalError(f"the loop of {self._thread.name} has ended: {self._failure!r}") from self._failure
+            raise InternalError(
+                f"the event loop in thread {self._thread.name} crashed: {self._failure!r}"
+            ) from self._failure
 
     def _watched(self, job: Job) -> Job:
         """The job, with a handler that remembers what it raises."""

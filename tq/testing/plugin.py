@@ -21,7 +21,9 @@ S = TypeVar("S", bound="Simulation")
 @pytest.fixture
 def tq_app() -> Any:
     """The ``App`` that the other tq fixtures run. Override this fixture in ``conftest.py`` or in a test module."""
-    raise pytest.UsageError("write a fixture tq_app that returns your tq.App: the tq_... fixtures are made for it")
+    raise pytest.UsageError(
+        "the tq fixtures need your app. Define a fixture named `tq_app` that returns your `tq.App`."
+    )
 
 
 @pytest.fixture
@@ -62,7 +64,9 @@ def _told(request: pytest.FixtureRequest, made: AbstractContextManager[S]) -> It
     """Enter a simulation, add its seed to the test report, and skip its final checks if the test has failed."""
     failed = request.session.testsfailed
     with made as simulation:
-        request.node.add_report_section("call", "tq", f"seed {simulation.seed}: override tq_seed to play another run")
+        request.node.add_report_section(
+            "call", "tq", f"seed {simulation.seed}: override the tq_seed fixture to change it"
+        )
         yield simulation
         if request.session.testsfailed > failed:
             simulation.check = False

@@ -52,7 +52,7 @@ class DrivingChannel:
         try:
             self._drive(None, lambda: bool(answers))
         finally:
-            done(answers[0] if answers else StaleFence("the worker is gone"))
+            done(answers[0] if answers else StaleFence("the step was not stored because the worker has stopped"))
 
 
 class PostingChannel:

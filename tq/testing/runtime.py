@@ -182,7 +182,7 @@ class World(SimCluster):
         if host is None or not host.accepts or host.broker is None:
             raise Refused("connection refused")
         if self.is_cut(endpoint, host.name):
-            raise Refused("no route to it: there is a partition between")
+            raise Refused("unreachable because of a network partition")
         return Wire(host, host.broker, lambda: self.is_cut(endpoint, host.name))
 
     def is_cut(self, one: str, other: str) -> bool:
@@ -226,8 +226,8 @@ class World(SimCluster):
         self._idles_beyond = self._idles_beyond + 1 if self.is_beyond() else 0
         if self._idles_beyond > IDLES_BEYOND_MAX:
             raise Endless(
-                "a plain handler goes on letting time pass, and the test cannot go on before it ends, as it runs in the "
-                "same thread: write it as async def, or cancel it before"
+                "a `def` handler keeps waiting and never returns. It runs in the test's thread, so the test cannot "
+                "continue. Write the handler as `async def`, or cancel its task first."
             )
         here = threading.get_ident()
         before = self._idles.get(here, 0)

@@ -52,9 +52,11 @@ class Simulation:
     ) -> None:
         """Create a simulation of ``size`` nodes. ``memory_broker`` describes the other arguments."""
         if not LEASE_MIN <= lease <= 86_400:
-            raise InvalidRequest.of("lease", lease, f"must be {LEASE_MIN:g} to 86,400 seconds")
+            raise InvalidRequest.of("lease", lease, f"must be between {LEASE_MIN:g} and 86,400 seconds")
         if start is not None and start.tzinfo is None:
-            raise InvalidRequest.of("start", str(start), "must have a time zone, as datetime(2026, 1, 1, tzinfo=UTC)")
+            raise InvalidRequest.of(
+                "start", str(start), "must have a time zone, as in datetime(2026, 1, 1, tzinfo=UTC)"
+            )
         self.seed = seed
         self.check = check
         self._start = start or START
@@ -70,7 +72,7 @@ class Simulation:
 
     def __enter__(self) -> Self:
         if self._client is not None:
-            raise InvalidState("a simulation is for one block: make another one")
+            raise InvalidState("a simulation can be entered only once. Create a new one for each `with` block.")
         with ExitStack() as stack:
             stack.enter_context(hushed())
             self._begin()
@@ -123,7 +125,9 @@ class Simulation:
     @property
     def _simulated(self) -> SimulatedClient:
         if self._client is None:
-            raise InvalidState("it begins with its block: with memory_broker() as broker")
+            raise InvalidState(
+                "the simulation has not started. Use it in a `with` block, as in `with memory_broker() as broker`."
+            )
         return self._client
 
     def new_client(self, **options: Any) -> Client:
@@ -168,7 +172,7 @@ class Simulation:
             ConfigError: ``app`` is not an ``App``.
         """
         if not hasattr(app, "use"):
-            raise ConfigError(f"{app!r} is no App: give what App() made")
+            raise ConfigError(f"expected a `tq.App` instance, got {app!r}")
         self._stack.enter_context(app.use(self.client))
 
     def worker(
@@ -191,7 +195,7 @@ class Simulation:
         """
         name = name or f"worker-{len(self._workers) + 1}"
         if name in self._world.hosts or name == "client" or any(name == other.name for other in self._workers):
-            raise ConfigError(f"there is a {name!r} already: give the worker another name")
+            raise ConfigError(f"the name {name!r} is already in use. Give the worker another name.")
         worker = Worker(
             self._world, self._history, app, queues=queues_of(app) if queues is None else queues,
             concurrency=concurrency, name=name,
@@ -268,8 +272,8 @@ class Simulation:
             }
             running = {worker.name: worker.running for worker in self._workers if worker.running}
             raise WaitTimeout(
-                f"not {what} after {timeout:g} s: {counts or 'no live tasks'}, running at {running or 'no worker'}"
-                "; timeout= lets more time pass"
+                f"run_until_{what}() timed out after {timeout:g} s of virtual time. Unfinished tasks by state: "
+                f"{counts or 'none'}. Running tasks by worker: {running or 'none'}. Increase `timeout=` to wait longer."
             )
 
     def _count(self, state: State) -> int:
@@ -309,7 +313,7 @@ class Simulation:
 
     def _raise(self, breaches: list[str]) -> None:
         if breaches:
-            raise Breach("the contract was not kept; this is a bug of tq:\n" + "\n".join(breaches[:20]))
+            raise Breach("tq's guarantees were violated. This is a bug in tq:\n" + "\n".join(breaches[:20]))
 
 
 def queues_of(app: Any) -> list[str]:

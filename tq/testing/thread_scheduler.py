@@ -29,7 +29,9 @@ import attrs
 from tq.errors import InvalidState
 
 IDLE_S: Final = 1.0  # real time after which a turn is free that nobody makes use of
-OVER: Final = "the simulated broker is closed, and this thread still waited for it: join it before"
+OVER: Final = (
+    "the simulation ended while this thread was still waiting for it. Join the thread before the `with` block ends."
+)
 
 
 @attrs.frozen

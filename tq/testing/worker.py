@@ -114,7 +114,7 @@ class Worker:
         world.actors.append(self)
 
     def __repr__(self) -> str:
-        how = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "gone"
+        how = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "stopped"
         return f"<Worker {self.name} {how}, {len(self.core.jobs.running)} running>"
 
     # ---- for tests --------------------------------------------------------------------------------------------
@@ -376,7 +376,7 @@ def parts_of(app: Any) -> tuple[Handlers, list[Any], dict[str, Callable[..., Any
     """Handlers, middleware and resources of an ``App`` or a ``Handlers``. Raises ConfigError."""
     handlers = app if isinstance(app, Handlers) else getattr(app, "handlers", None)
     if not isinstance(handlers, Handlers):
-        raise ConfigError(f"{app!r} has no handlers: give a tq.App, or a tq.worker.handlers.Handlers")
+        raise ConfigError(f"expected a `tq.App` or `tq.worker.handlers.Handlers` instance, got {app!r}")
     if not len(handlers):
-        raise ConfigError(f"{app!r} has no tasks yet: import the modules that define them first")
+        raise ConfigError(f"{app!r} has no tasks yet. Import the modules that define them before you start a worker.")
     return handlers, list(getattr(app, "worker_middleware", ())), dict(getattr(app, "resources", {}))

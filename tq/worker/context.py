@@ -410,7 +410,7 @@ def _number(field: str, value: Any) -> float:
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidRequest.of(field, value, "must be a number") from error
     if not 0 <= value <= limits.PROGRESS_NUMBER_MAX or math.isnan(value):
-        raise InvalidRequest.of(field, value, f"must be 0 to {limits.PROGRESS_NUMBER_MAX}")
+        raise InvalidRequest.of(field, value, f"must be between 0 and {limits.PROGRESS_NUMBER_MAX}")
     return value  # type: ignore[no-any-return]
 
 
@@ -428,8 +428,8 @@ def waiting(endless_for: bytes | None = None) -> Iterator[None]:
         return
     if endless_for == context.id_bytes:
         raise InvalidState(
-            "the handler waits for its own task, which cannot end before: a submit with the unique or idempotency key of "
-            "the task that runs answers with that task"
+            "a task cannot wait for its own result, because it would never finish. This happens when a task submits "
+            "with its own `unique` or `idempotency_key` value, which returns the running task. Use a different key."
         )
     context.waits += 1
     try:
@@ -476,7 +476,7 @@ def current() -> Context:
     context = CURRENT.get(None)
     if context is None:
         raise NotInHandler(
-            "current() was called where no handler runs: it works within a handler, and in what a handler calls, "
-            "awaits or hands to to_thread(). A threading.Thread of your own begins without: hand it the context."
+            "current() was called outside a running task. It works in a task's function and in everything that the "
+            "function calls, awaits or passes to `to_thread`. If you start a `threading.Thread`, pass the context to it."
         )
     return context

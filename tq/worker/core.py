@@ -81,10 +81,10 @@ LEAVE_MS: Final = 1_000  # for what is in flight after GOAWAY
 CLOSE_MS: Final = 3_000  # for the last words
 
 # Events of the log, said aloud:
-FAULT: Final = "the broker fails at what it is asked; its log says more"
-NOT_TAKEN: Final = "the broker does not take what handlers said; it is sent again"
-REFUSED: Final = "the brokers refuse this worker; it keeps what it runs and goes on trying"
-NOTHING_SAID: Final = "nothing can be said of a task: it is tried again when its lease has run out"
+FAULT: Final = "broker returned an internal error"
+NOT_TAKEN: Final = "broker could not process a task update, retrying"
+REFUSED: Final = "brokers rejected this worker, retrying"
+NOTHING_SAID: Final = "could not report an outcome, the task's lease will expire"
 
 T = TypeVar("T")
 
@@ -261,7 +261,7 @@ class WorkerCore:
         if self.state is State.DRAINING:
             self._drain_on(now_ms)
         elif self.state is State.CLOSING and now_ms >= self._drain_until_ms:
-            self._note("could not take leave of the cluster", {"unreported": self.stats().unreported})
+            self._note("could not close the session", {"unreported": self.stats().unreported})
             self._over()
         if not self._is_connected or self._is_dropped:
             return []
@@ -378,7 +378,7 @@ class WorkerCore:
         """A broker that is silent is asked, then given up."""
         life = self._silence.look(now_ms)
         if life is Life.DEAD:
-            self._drop("the broker is silent", silent_ms=now_ms - self._silence.since_ms)
+            self._drop("broker is not responding", silent_ms=now_ms - self._silence.since_ms)
         elif life is Life.ASK:
             out.append(m.Ping(self._next_rid()))
 
@@ -393,7 +393,7 @@ class WorkerCore:
             or self._deregister_rid is not None
         )
         if not is_waiting or now_ms >= self._leave_ms:
-            self._drop("the broker stops")
+            self._drop("broker is shutting down")
 
     def _drop(self, event: str, **values: Any) -> None:
         self._is_dropped = True
@@ -494,7 +494,7 @@ class WorkerCore:
         self.asides.patience_ms = 0
         self.jobs.give_back_ahead(now_ms)
         self._drain_until_ms = now_ms + self._settings.drain_ms
-        self._note("draining", {"running": len(self.jobs.running), "drain_ms": self._settings.drain_ms})
+        self._note("worker draining", {"running": len(self.jobs.running), "drain_ms": self._settings.drain_ms})
 
     def _drain_on(self, now_ms: int) -> None:
         if now_ms >= self._drain_until_ms:
@@ -506,7 +506,7 @@ class WorkerCore:
         """The time to drain is over: handlers are stopped, what they hold goes back with the session."""
         count = self.jobs.quit() + len(self._reports)
         if count:
-            self._note("gave back what did not end in time", {"tasks": count})
+            self._note("drain timed out, releasing unfinished tasks", {"tasks": count})
         self._close()
 
     def _close(self) -> None:
@@ -555,7 +555,7 @@ class WorkerCore:
         """By the broker, or by the encoder before it got there: it costs what the
         request was about, and nothing else."""
         if rid is None:
-            self._drop("the broker closes the connection", error=error.message)
+            self._drop("broker is closing the connection", error=error.message)
             return
         if rid in self._reports:
             item = self._send_again(self._reports, rid, error)
@@ -598,7 +598,7 @@ class WorkerCore:
         if is_for_good(error):
             self.turned_away(error)
             return
-        event = FAULT if isinstance(error, InternalError) else "the broker asks to wait"
+        event = FAULT if isinstance(error, InternalError) else "broker asked to retry later"
         self._note(event, {"error": error.message, "wait_ms": wait_ms})
         if isinstance(error, NotLeader):
             self.leader = error.leader
@@ -631,7 +631,7 @@ class WorkerCore:
             self._note(NOTHING_SAID, values)
             self.jobs.answered(fence)
         else:
-            self._note("an outcome was refused", values)
+            self._note("broker rejected an outcome", values)
             self._reports.add([id, fence, *said])
             job = self.jobs.held.get(fence)
             if job is not None and outcome != FAIL:  # a rejected failure has been reported already
@@ -645,7 +645,7 @@ class WorkerCore:
     def _came_too_late(self, item: Item) -> None:
         self.jobs.answered(item[1])
         self.statistics.stale += 1
-        self._note("an outcome came too late", {"id": item[0].hex(), "fence": item[1]})
+        self._note("outcome discarded because the lease was lost", {"id": item[0].hex(), "fence": item[1]})
 
     def _note(self, event: str, values: dict[str, Any]) -> None:
         self.notes.append((event, values))

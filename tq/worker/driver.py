@@ -32,12 +32,13 @@ from tq.worker.session.queue_warnings import UNKNOWN
 FAILURES_TOLD: Final = 20  # every so many failures to connect, after the first
 
 LOUD: Final = frozenset({
-    "a handler does not stop; it keeps its slot", "a task's process crashed", "an attempt failed", "an outcome was refused",
-    "could not take leave of the cluster", "gave back what did not end in time",
-    "granted a type that was not registered", "granted a task that this version cannot read", "session lost", "the broker is silent",
+    "handler did not stop and still occupies its slot", "task process crashed", "attempt failed",
+    "broker rejected an outcome", "could not close the session", "drain timed out, releasing unfinished tasks",
+    "task of an unregistered type released", "task needs a newer version of tq", "session lost",
+    "broker is not responding",
     FAULT, NOT_TAKEN, NOTHING_SAID, REFUSED, UNKNOWN,
 })  # fmt: skip
-QUIET: Final = frozenset({"the broker asks to wait"})
+QUIET: Final = frozenset({"broker asked to retry later"})
 
 
 class Shell:
@@ -247,7 +248,7 @@ class Shell:
         self._log.info("connected", broker=connection.address, node=hello.node, server=hello.server)
         self._connection = connection
         core.connected(hello)
-        reason = "given up"
+        reason = "the worker closed the connection"
         try:
             async with trio.open_nursery() as nursery:
                 self._talk = nursery.cancel_scope

@@ -112,23 +112,25 @@ class Handlers:
                 callable or does not match the executor.
         """
         if not 0 < len(type) <= limits.NAME_CHARS_MAX:
-            raise ConfigError(f"task type {type!r}: must have 1 to {limits.NAME_CHARS_MAX} characters")
+            raise ConfigError(f"invalid task type {type!r}: it must have 1 to {limits.NAME_CHARS_MAX} characters")
         if not fits_content_type(content_type):
-            raise ConfigError(f"the handler of {type!r} has content_type={content_type!r:.200}: {CONTENT_TYPE}")
+            raise ConfigError(f"invalid content_type={content_type!r:.200} for task type {type!r}: {CONTENT_TYPE}")
         if type in self._by_type:
-            raise ConfigError(f"task type {type!r} has two handlers; a type has one")
+            raise ConfigError(f"task type {type!r} is already registered. Give each handler its own type.")
         if not callable(function):
-            raise ConfigError(f"the handler of {type!r} is {function!r}, which cannot be called")
+            raise ConfigError(f"the handler for task type {type!r} must be callable, got {function!r}")
         is_async = returns_coroutine(function)
         if executor is None:
             executor = "async" if is_async else "thread"
         if executor not in EXECUTORS:
             one_of = _either(EXECUTORS)
-            raise ConfigError(f"the handler of {type!r} has executor={executor!r}: use {one_of}")
+            raise ConfigError(f"invalid executor={executor!r} for task type {type!r}. Use {one_of}.")
         if is_async != (executor in EXECUTORS_ASYNC):
             fits = _either(name for name in EXECUTORS if (name in EXECUTORS_ASYNC) == is_async)
             kind = "async def" if is_async else "def"
-            raise ConfigError(f"the handler of {type!r} is {kind}: its executor is {fits}, not {executor!r}")
+            raise ConfigError(
+                f"executor={executor!r} cannot run the `{kind}` handler of task type {type!r}. Use {fits}."
+            )
         asks = asked(function) if asks is None else dict(asks)
         self.add(Handler(type, function, executor, content_type, gives_up, asks, reads_pages))
 
@@ -204,7 +206,7 @@ def load(target: str) -> Loaded:
     name, _, attribute = target.partition(":")
     if name.endswith(".py") or "/" in name or name.startswith("."):
         meant = name.removesuffix(".py").strip("./").replace("/", ".")
-        raise ConfigError(f"{name!r} is no name of a module: write it as in an import, {meant!r}")
+        raise ConfigError(f"{name!r} is not a module name. Write it as in an import statement: {meant!r}.")
     here = os.getcwd()
     if here not in sys.path:
         if _has_names_of_others(here):
@@ -216,7 +218,7 @@ def load(target: str) -> Loaded:
     except ModuleNotFoundError as error:
         if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
             raise  # the module is there; something it imports is not
-        raise ConfigError(f"there is no module {name!r} (looked in {here} and where Python looks)") from error
+        raise ConfigError(f"cannot find module {name!r} in {here} or on the Python path") from error
     wanted = (attribute,) if attribute else NAMES_LOOKED_FOR
     for candidate in wanted:
         found = getattr(module, candidate, None)
@@ -224,17 +226,18 @@ def load(target: str) -> Loaded:
         if isinstance(handlers, Handlers):
             if not len(handlers):
                 raise ConfigError(
-                    f"{name}.{candidate} has no handlers: name the module that defines them, or import it in {name}"
+                    f"{name}.{candidate} has no tasks. Specify the module that defines them, or import it in {name}."
                 )
             app = found if hasattr(found, "brokers") else None
             return Loaded(handlers, getattr(found, "worker_middleware", ()), getattr(found, "resources", {}), app)
     others = [other for other, value in vars(module).items() if _may_have_handlers(value)]
-    hint = f"; did you mean {' or '.join(f'{name}:{other}' for other in others)}?" if others else ""
+    suggestions = " or ".join(f"`{name}:{other}`" for other in others)
+    hint = f"Did you mean {suggestions}?" if others else f"If your app has another name, write `{name}:NAME`."
     mine = os.path.join(here, *name.split(".")) + ".py"
     if os.path.exists(mine) and getattr(module, "__file__", None) != mine:
-        hint = f"; {name}.py here was not loaded, because another module has its name: rename it"
+        hint = f"Your {name}.py was not loaded because another module has the same name. Rename the file."
     raise ConfigError(
-        f"module {name!r} has no {' or '.join(wanted)} that is a tq.App or a tq.worker.handlers.Handlers{hint}"
+        f"module {name!r} has no `tq.App` or `Handlers` object named {' or '.join(map(repr, wanted))}. {hint}"
     )
 
 
@@ -268,7 +271,7 @@ def _may_have_handlers(value: object) -> bool:
 def adding(resources: dict[str, Callable[..., Any]], name: str) -> Callable[[F], F]:
     """A decorator that puts a factory there."""
     if name in resources:
-        raise ConfigError(f"resource {name!r} is made by two functions; a resource has one")
+        raise ConfigError(f"resource {name!r} is already registered. Give each factory its own name.")
 
     def add(factory: F) -> F:
         resources[name] = factory

@@ -102,7 +102,7 @@ def with_last_lines(context: Context, said: Said) -> Said:
 
 
 def tell_put_off(context: Context, why: NeedsUpgrade) -> None:
-    get_log().warning("a task waits for an upgrade", **_named(context), why=str(why))
+    get_log().warning("task postponed until tq is upgraded", **_named(context), reason=str(why))
 
 
 def tell_unused(context: Context) -> None:
@@ -111,27 +111,27 @@ def tell_unused(context: Context) -> None:
     names = context.memory.unused if context.memory is not None and context.codec is not None else []
     if names:
         get_log().warning(
-            "a function completed without steps that it had done before: its code is another one, or these have other "
-            "arguments each time",
+            "task completed without replaying some stored steps",
             **_named(context),
             steps=names[:NAMES_MAX],
+            hint="either the task's code changed, or these steps get different arguments on each run",
         )
 
 
 def tell_twins(context: Context, name: str) -> None:
     get_log().warning(
-        "parallel branches of a function call a step with equal arguments and get different results, which a later run "
-        "may swap: say what each call is known by, step(key=...)",
+        "concurrent step calls could swap results on replay",
         **_named(context),
         step=name,
+        hint="calls with equal arguments returned different results. Give each call its own key with `step(key=...)`.",
     )
 
 
 def tell_timed(context: Context) -> None:
     get_log().warning(
-        "a function keeps its slot while it waits, as the event loop has a time-out for that: give it to the wait, "
-        "as in .aresult(timeout=...)",
+        "task cannot be suspended inside an event loop timeout",
         **_named(context),
+        hint="the task occupies its slot while it waits. Pass the timeout to the wait, as in `.aresult(timeout=...)`.",
     )
 
 
@@ -143,7 +143,7 @@ def tell_left_out(context: Context, count: int = 0) -> None:
         log = get_log().error if "error" in log_setup.chosen() else get_log().warning  # Visible at every log level.
         # Outside the task's context, this line is not subject to the limit that it reports.
         contextvars.Context().run(
-            log, "a task logs too much, and lines were left out", **_named(context), left_out=count
+            log, "task exceeded the log rate limit, lines dropped", **_named(context), left_out=count
         )
 
 

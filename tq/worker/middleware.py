@@ -167,7 +167,7 @@ def check(layers: Sequence[Any], handlers: Handlers) -> None:
     """Whether they fit the handlers. Raises ConfigError."""
     for layer in layers:
         if not isinstance(layer, Middleware):
-            raise ConfigError(f"worker middleware {layer!r}: give an object of a class derived from tq.Middleware")
+            raise ConfigError(f"worker middleware must be an instance of a `tq.Middleware` subclass, got {layer!r}")
         name = type(layer).__name__
         is_plain, is_async = _has(layer, "around"), _has(layer, "around_async")
         for handler in handlers if is_plain != is_async else ():
@@ -175,7 +175,8 @@ def check(layers: Sequence[Any], handlers: Handlers) -> None:
                 has, lacks = ("around_async", "around") if is_async else ("around", "around_async")
                 kind = "async def" if handler.is_async else "def"
                 raise ConfigError(
-                    f"middleware {name} has {has}(), and the handler of {handler.type!r} is {kind}: write {lacks}() too"
+                    f"middleware {name} defines only `{has}()`, which cannot wrap the `{kind}` task {handler.type!r}. "
+                    f"Define `{lacks}()` too."
                 )
 
 
@@ -317,7 +318,7 @@ def _after(after: Callable[[Context, Outcome], None] | None, ctx: Context, outco
         after(ctx, outcome)
     except Exception as error:
         if outcome.error is not None:
-            outcome.error.add_note(f"Then {_failed(after, error)}")
+            outcome.error.add_note(f"After this error, {_failed(after, error)}")
         elif isinstance(error, Verdict):
             raise
         else:

@@ -17,12 +17,15 @@ class Asked:
         self.tq_name = name
 
     def __repr__(self) -> str:
-        return f"<resource {self.tq_name or 'of this name'!r}, filled by the worker>"
+        return "resource()" if self.tq_name is None else f"resource({self.tq_name!r})"
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("__"):
             raise AttributeError(attribute)
-        raise NotInHandler(f"{self!r} has no .{attribute}: where you call the function yourself, pass the resource too")
+        raise NotInHandler(
+            f"cannot access .{attribute} on `{self!r}`, which is a placeholder that only a worker replaces. When you "
+            "call the function directly, pass the resource as an argument."
+        )
 
 
 def resource(name: str | None = None) -> Any:

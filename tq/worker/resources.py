@@ -74,12 +74,14 @@ def plan(handlers: Handlers, factories: Mapping[str, Factory]) -> Plan:
         for name in handler.asks.values():
             if name not in by_name:
                 known = ", ".join(sorted(by_name)) or "none"
-                raise ConfigError(f"the handler of {handler.type!r} asks for the resource {name!r}; there are: {known}")
+                raise ConfigError(
+                    f"task {handler.type!r} requests the unknown resource {name!r}. Registered resources: {known}."
+                )
             by_name[name].append(handler)
     places: dict[Place, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
     for name, factory in factories.items():
         if not callable(factory):
-            raise ConfigError(f"resource {name!r} is {factory!r}: give the function that makes it")
+            raise ConfigError(f"the factory of resource {name!r} must be a function, got {factory!r}")
         for place in _places(name, factory, by_name[name], handlers):
             places[place].append(name)
     return Plan(**{place: tuple(names) for place, names in places.items()})
@@ -96,16 +98,16 @@ def _places(name: str, factory: Factory, users: list[Handler], handlers: Handler
     for user in users:
         if user.executor not in RUNTIMES:
             raise ConfigError(
-                f"the handler of {user.type!r} is def, and asks for the resource {name!r}, which is made by async def: "
-                "make the handler async def, or the resource def"
+                f"the `def` task {user.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
+                "task with `async def`, or the factory with `def`."
             )
     runtimes = (
         {user.executor for user in users} or {h.executor for h in handlers if h.executor in RUNTIMES} or {"async"}
     )
     if len(runtimes) > 1:
         raise ConfigError(
-            f"resource {name!r} is made by async def, and handlers run on trio and on asyncio: it can be of one of them. "
-            "Let the handlers of one alone ask for it, and make another one for the others"
+            f"resource {name!r} has an `async def` factory, so it cannot serve tasks on both trio and asyncio. Request "
+            "it only from tasks of one runtime, and register a separate resource for the other."
         )
     yield RUNTIMES[runtimes.pop()]
 
@@ -173,8 +175,8 @@ async def _close_async(name: str, close: Callable[[None, None, None], Awaitable[
 
 
 def _failed(name: str, error: BaseException) -> ResourceFailed:
-    return ResourceFailed(f"resource {name!r} could not be made: {type(error).__name__}: {error}")
+    return ResourceFailed(f"cannot create resource {name!r}: {type(error).__name__}: {error}")
 
 
 def _not_closed(name: str, error: BaseException) -> None:
-    get_log().error("a resource could not be closed", resource=name, exc_info=error)
+    get_log().error("could not close a resource", resource=name, exc_info=error)

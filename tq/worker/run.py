@@ -66,11 +66,11 @@ def main(options: Options) -> int:
         TqError: the worker cannot begin or go on: no such module, a queue's name that is none, ...
     """
     if options.log_level not in log_setup.LEVELS:
-        raise ConfigError(f"log level {options.log_level!r}: use one of {', '.join(log_setup.LEVELS)}")
+        raise ConfigError(f"invalid --log-level {options.log_level!r}. Use one of {', '.join(log_setup.LEVELS)}.")
     if options.log_format not in ("text", "json"):
-        raise ConfigError(f'log format {options.log_format!r}: use "text" or "json"')
+        raise ConfigError(f"invalid --log-format {options.log_format!r}. Use text or json.")
     if options.queues == []:
-        raise ConfigError('no queue is named: give at least one, as in "--queues default"')
+        raise ConfigError("--queues is empty. Specify at least one queue, as in `--queues default`.")
     set_up(options.log_level, options.log_format, _errors_of_our_own())
     revision.begin()  # heartbeats will say it
     folder = os.getcwd()
@@ -101,7 +101,7 @@ def _end_around_what_is_left(code: int) -> None:
     ]
     left += [f"process {pid}" for pid in children()]
     if left:
-        get_log().warning("handlers have left threads behind, which get a moment to end", threads=left[:10])
+        get_log().warning("waiting briefly for threads and processes that handlers left running", threads=left[:10])
     LastResort(END_S if left else CLOSE_S).arm(code)
 
 

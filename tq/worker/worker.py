@@ -136,7 +136,7 @@ class Worker:
                 loop = self._asyncio_loop(stack, values)
                 stack.callback(lambda: self._closing.arm(self._exit_code))
                 core, failure = await self._work(values, loop)
-        self._log.info("stopped", worker=self._settings.name, **attrs.asdict(core.stats()))
+        self._log.info("worker stopped", worker=self._settings.name, **attrs.asdict(core.stats()))
         if failure is not None:
             raise failure
         return self._exit_code
@@ -176,8 +176,9 @@ class Worker:
         found = self._shared.look()
         if found:
             self._log.warning(
-                'a handler has spoiled what all tasks of the worker share; it is put back: such code belongs into executor="process"',
-                what=found,
+                "restored process state that a handler changed",
+                restored=found,
+                hint='run handlers that close standard streams or lower resource limits with executor="process"',
             )
         if self._signals.are_taken:
             self._soon(self._take_signals_back)
@@ -197,17 +198,17 @@ class Worker:
 
     def _look_for_slots(self) -> None:
         if self._core is not None and self._slots.look(list(self._core.jobs.running.values())):
-            self._soon(lambda: self._begin_anew("all slots are held by handlers that do not stop"))
+            self._soon(lambda: self._begin_anew("all slots are occupied by handlers that did not stop"))
 
     def _take_signals_back(self) -> None:
         if self._signals.are_taken:
-            self._log.warning("a handler took the signals that stop the worker; they are taken back")
+            self._log.warning("restored shutdown signal handlers that a task replaced")
             self._signals.take_back()
 
     def _end_held(self) -> None:
         """On the watch's thread: the drain is over, and the loop does not hear of it. What ended is reported, the rest
         given back."""
-        self._log.error("a handler holds the event loop; the process is ended around it", code=self._exit_code)
+        self._log.error("event loop is still blocked after draining, forcing exit", code=self._exit_code)
         try:
             self._say_last()
         finally:
@@ -223,7 +224,7 @@ class Worker:
         try:
             say_last(self._access, self._client, core.farewell(elsewhere=True), END_S / 2)
         except Lost as lost:
-            self._log.warning("could not take leave of the cluster", reason=str(lost))
+            self._log.warning("could not close the session", reason=str(lost))
 
     def _quit(self) -> None:
         if self._shell is not None:
@@ -235,7 +236,7 @@ class Worker:
             self._code = ANEW
             if self._core.was_let_in:
                 os.environ[LET_IN] = "1"
-            self._log.info("begins anew when it has drained", why=why)
+            self._log.info("worker restarting after drain", reason=why)
             self._drain()
 
     def _heard(self, session: bytes, answer: m.HeartbeatReply | SessionLost) -> None:
@@ -278,7 +279,7 @@ class Worker:
     def _asyncio_died(self, error: BaseException) -> None:
         if self._core is not None and self._shell is not None:
             what = f"{type(error).__name__}: {error}"
-            self._core.give_up(InternalError(f"the asyncio loop ended, by something that a handler left on it: {what}"))
+            self._core.give_up(InternalError(f"the asyncio event loop crashed in code that a handler started: {what}"))
             self._shell.poke()
 
     # ---- the worker itself -------------------------------------------------------------------------
@@ -343,7 +344,7 @@ class Worker:
         )
         shell.on_session = heartbeats.poke
         self._log.info(
-            "starts",
+            "worker started",
             worker=settings.name,
             types=self._loaded.handlers.types,
             queues=settings.queues,
@@ -352,7 +353,7 @@ class Worker:
         )
         watcher: Watcher | None = None
         if self._reload_since_ms is not None:
-            watcher = Watcher(self._reload_since_ms, lambda path: soon(lambda: self._begin_anew(f"{path} has changed")))
+            watcher = Watcher(self._reload_since_ms, lambda path: soon(lambda: self._begin_anew(f"{path} changed")))
             watcher.start()
         if self._recycling.memory_bytes_max is not None:
             nursery.start_soon(self._watch_memory, life)

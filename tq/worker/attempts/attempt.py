@@ -14,12 +14,12 @@ from tq.worker.handlers import Handler
 class Why(enum.Enum):
     """Why a running handler was told to stop."""
 
-    CANCEL = "cancelled"
-    TIMEOUT = "ran longer than its time-out"
-    DEADLINE = "its deadline passed"
-    LOST = "its lease was lost"
-    QUIT = "the worker quits"
-    ASIDE = "it was put aside while it waits, and went on with something else"
+    CANCEL = "the task was cancelled"
+    TIMEOUT = "the attempt exceeded its timeout"
+    DEADLINE = "the task's deadline passed"
+    LOST = "the attempt lost its lease"
+    QUIT = "the worker is exiting"
+    ASIDE = "the task was suspended, but its function kept running"
 
 
 class Job:

@@ -65,7 +65,8 @@ def save(context: Context, data: bytes | None) -> None:
     raw = _checked(data)
     if loop_here():
         raise InvalidRequest(
-            "checkpoint() blocks, and would hold up the event loop and all its handlers: await ctx.acheckpoint(data) instead"
+            "cannot call `checkpoint()` on an event loop, because it would block every handler on that loop. Use "
+            "`await ctx.acheckpoint(data)` instead."
         )
     channel = context.channel
     if channel is not None:
@@ -85,9 +86,10 @@ def get(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
     Blocks, and hears the order to stop as ``save`` does."""
     if loop_here():
         raise InvalidRequest(
-            "results that come page by page block the event loop here: declare the parameter as AsyncIterable, or as list"
+            "cannot fetch the next page of dependency results, because that would block the event loop. Declare the "
+            "parameter as `AsyncIterable` or `list`."
         )
-    assert context.channel is not None, "there are more results, and nobody to ask for them"
+    assert context.channel is not None, "fetching another page requires a channel to the broker"
     wait = Wait()
     found: list[Page] = []
 
@@ -108,7 +110,7 @@ def get(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
 
 async def aget(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
     """``get`` in a coroutine."""
-    assert context.channel is not None, "there are more results, and nobody to ask for them"
+    assert context.channel is not None, "fetching another page requires a channel to the broker"
     event, post = event_here()
     found: list[Page | TqError] = []
 
@@ -171,12 +173,12 @@ def event_here() -> tuple[Any, Callable[[Callable[[], None]], object]]:
 def _checked(data: bytes | None) -> bytes | None:
     if forks.is_copy():
         raise InvalidState(
-            "this process is a copy that a handler made by fork: only the handler itself can keep a checkpoint"
+            "cannot save a checkpoint from a process that a handler forked. Save it in the handler's own process."
         )
     if data is None:
         return None
     if not isinstance(data, (bytes, bytearray, memoryview)):
-        raise InvalidRequest.of("data", data, "must be bytes, or None for nothing any more")
+        raise InvalidRequest.of("data", data, "must be bytes, or None to delete the checkpoint")
     raw = bytes(data)
     check_checkpoint(raw)
     return raw

@@ -109,7 +109,7 @@ def pages(context: Context) -> Iterator[Rows]:
     from tq.worker.attempts.checkpoints import get
 
     inputs = context.inputs
-    assert inputs is not None, "the task takes no results"
+    assert inputs is not None, "the task receives no results from dependencies"
     yield inputs.rows
     cursor = inputs.cursor
     while cursor is not None:
@@ -122,7 +122,7 @@ async def apages(context: Context) -> AsyncIterator[Rows]:
     from tq.worker.attempts.checkpoints import aget
 
     inputs = context.inputs
-    assert inputs is not None, "the task takes no results"
+    assert inputs is not None, "the task receives no results from dependencies"
     yield inputs.rows
     cursor = inputs.cursor
     while cursor is not None:
@@ -134,7 +134,10 @@ def _there(page: Page, context: Context) -> tuple[Rows, bytes | None]:
     """Raises StaleFence."""
     rows, cursor = page
     if rows is None:
-        raise StaleFence(f"the attempt at task {context.id} is over", detail={"id": context.id})
+        raise StaleFence(
+            f"cannot fetch the results of the dependencies of task {context.id}: this attempt has ended",
+            detail={"id": context.id},
+        )
     return rows, cursor
 
 

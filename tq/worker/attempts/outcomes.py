@@ -68,18 +68,18 @@ def completed(content_type: str, result: object) -> Said:
     if result.__class__ is Result:
         content_type, result = result
         if not fits_content_type(content_type):
-            text = f"the content type of the result is {content_type!r:.200}; {CONTENT_TYPE}"
+            text = f"the result has an invalid content type {content_type!r:.200}: {CONTENT_TYPE}"
             return failed("ValueError", text, "", permanent=True)
     if result.__class__ is not bytes:
         if not isinstance(result, (bytes, bytearray, memoryview)):
             kind = type(result).__name__
-            hint = ": await it, in a handler that is async def" if kind == "coroutine" else ""
-            text = f"a handler returns bytes or None; this one returned {kind}{hint}"
+            hint = ". Define the handler with `async def` and await the coroutine." if kind == "coroutine" else ""
+            text = f"a handler must return bytes or None, but this one returned {kind}{hint}"
             return failed("TypeError", text, "", permanent=True)
         try:
             result = bytes(result)
         except Exception as error:  # noqa: BLE001 - a view of what is gone, say
-            text = f"the result cannot be read: {shown(error)}"
+            text = f"cannot convert the handler's result to bytes: {shown(error)}"
             return failed(name_of(type(error)), text, "", permanent=True)
     try:
         return outcomes.completed(content_type, result)
@@ -98,7 +98,9 @@ def raised(error: BaseException, gives_up: Callable[[BaseException], bool | str]
     except Stopped:
         raise
     except BaseException as second:  # noqa: BLE001 - the last resort, which can always be sent
-        return failed("Exception", f"what the handler raised cannot be shown: {type(second).__name__}", "")
+        return failed(
+            "Exception", f"the handler failed, and formatting its exception raised {type(second).__name__}", ""
+        )
 
 
 def _raised(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> Said:
@@ -110,7 +112,7 @@ def _raised(error: BaseException, gives_up: Callable[[BaseException], bool | str
     if isinstance(told, (Snooze, RetryAfter)):
         after_ms = _milliseconds(told)
         if after_ms is None:
-            message = f"{message}; {NO_TIME}"
+            message = f"{message} ({NO_TIME})"
         elif isinstance(told, Snooze):
             return (SNOOZE, after_ms)
     elif gives_up is not None and not isinstance(told, Verdict):
@@ -120,7 +122,7 @@ def _raised(error: BaseException, gives_up: Callable[[BaseException], bool | str
         except Stopped:
             raise
         except BaseException as second:  # noqa: BLE001 - users' code too; in doubt the task is tried again
-            message += f" (and whether to give up could not be told: {type(second).__name__}: {shown(second)})"
+            message += f" (checking whether to retry also raised {type(second).__name__}: {shown(second)})"
     trace = _trace(error)
     if len(message) > REPEATED_CHARS_MAX:
         trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + CUT)
@@ -131,7 +133,10 @@ def _raised(error: BaseException, gives_up: Callable[[BaseException], bool | str
 
 
 SECONDS_MAX: Final = limits.DURATION_MS_MAX // 1000
-NO_TIME: Final = f"that is no time to wait, which is 0 to {SECONDS_MAX:,} seconds from now: for a point in time, take when - time.time()"
+NO_TIME: Final = (
+    f"invalid delay: it must be between 0 and {SECONDS_MAX:,} seconds from now. To wait until a timestamp, pass "
+    "`timestamp - time.time()`."
+)
 
 
 def _milliseconds(verdict: Snooze | RetryAfter) -> int | None:
@@ -161,7 +166,7 @@ def shown(error: object) -> str:
     except Stopped:
         raise
     except BaseException as second:  # noqa: BLE001 - still users' code: an exception whose __str__ raises
-        return f"(its text could not be made: {type(second).__name__})"
+        return f"(message unavailable: str() raised {type(second).__name__})"
 
 
 def _trace(error: BaseException) -> str:
@@ -170,7 +175,7 @@ def _trace(error: BaseException) -> str:
     except Stopped:
         raise
     except BaseException as second:  # noqa: BLE001 - as ``shown``
-        return f"(its traceback could not be made: {type(second).__name__})"
+        return f"(traceback unavailable: formatting it raised {type(second).__name__})"
 
 
 def _theirs(trace: TracebackType | None) -> TracebackType | None:
@@ -195,5 +200,5 @@ def instead(outcome: int, body: Any, error: TqError) -> Said | None:
         return None
     # Of a result that cannot be taken another attempt would make the same; what the broker fails at may pass.
     is_permanent = (outcome == COMPLETE and error.fault == "caller") or (outcome == FAIL and bool(body[1]))
-    text = f"the broker does not take what became of the attempt: {error.message}"
+    text = f"the broker rejected the attempt's outcome: {error.message}"
     return failed(REFUSED, text, "", permanent=is_permanent)

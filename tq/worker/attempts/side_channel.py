@@ -136,7 +136,7 @@ class Asides:
         while self._new:
             saves.add(self._new.popleft())
         for save in saves.drop(lambda save: save.context.lost):
-            save.done(_stale(save.context, "its lease was lost"))
+            save.done(_stale(save.context, "the attempt lost its lease"))
 
         questions = self.questions
         while self._asked:
@@ -148,7 +148,7 @@ class Asides:
         while self._done:
             memories.add(self._done.popleft())
         for memory in memories.drop(lambda memory: memory.context.lost):
-            memory.done(_stale(memory.context, "its lease was lost"))
+            memory.done(_stale(memory.context, "the attempt lost its lease"))
 
     def wake_ms(self, now_ms: int) -> int | None:
         """When something is to leave that may not leave yet; None: there is nothing."""
@@ -199,7 +199,9 @@ class Asides:
 
     def answered(self, rid: int, items: list[Any]) -> None:
         for save, item in zip(self.saves.answered(rid), items, strict=False):
-            save.done(_stale(save.context, "the task went on without it") if item.__class__ is list else None)
+            save.done(
+                _stale(save.context, "the attempt no longer holds the task's lease") if item.__class__ is list else None
+            )
 
     def remembered(self, reply: m.RememberReply) -> list[list[Any]]:
         """Those whose leases are lost, as ``[id, fence]``."""
@@ -228,6 +230,6 @@ def _size_of(memory: Rows) -> int:
 
 def _stale(context: Context, why: str) -> StaleFence:
     return StaleFence(
-        f"the checkpoint of task {context.id} was not kept: {why}; fence {context.fence} is no longer current",
+        f"cannot save the checkpoint of task {context.id}: {why} (fencing token {context.fence} is stale)",
         detail={"id": context.id, "fence": context.fence},
     )

@@ -235,12 +235,12 @@ class Jobs:
             # Of a later version than ours. Without its id nothing can be said of it: its lease runs out, and another
             # worker may know it.
             assert isinstance(spec, TqError)
-            self._note("granted a task that this version cannot read", {"fence": fence, "error": spec.message})
+            self._note("task needs a newer version of tq", {"fence": fence, "error": spec.message})
             return None
         handler = self._handlers.get(spec.type)
         if handler is None:
             # The session names its types, so this is the broker's slip; another worker may have the type.
-            self._note("granted a type that was not registered", {"type": spec.type, "id": spec.id.hex()})
+            self._note("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
             self._reports.add([spec.id, fence, RELEASE, None])
             return None
         deadline = None
@@ -299,7 +299,9 @@ class Jobs:
             elif job.why is Why.QUIT:
                 said = (RELEASE, None)
             elif job.why is None:
-                said = failed("tq.verdicts.Stopped", "the handler stopped itself", "")
+                said = failed(
+                    "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
+                )
                 self.notify_failed(job, said[1])
             else:  # the broker knows
                 self.held.pop(fence, None)
@@ -311,7 +313,7 @@ class Jobs:
             self._statistics.failed += 1
             self.held.pop(fence, None)
             values = {"id": job.context.id, "type": job.context.type, "error": said[1][1]}
-            self._note("a task's process crashed", values)
+            self._note("task process crashed", values)
             self._notify(job, said[1][0], said[1][1], will_retry=None)
             return
         elif outcome == FAIL:
@@ -322,7 +324,7 @@ class Jobs:
             _lines, trace = without_log(error[2])  # they stand in the log already
             if trace:
                 values["exception"] = trace.rstrip()  # structlog's name for a traceback
-            self._note("an attempt failed", values)
+            self._note("attempt failed", values)
             if job.why is None:
                 self.notify_failed(job, said[1])
         self._reports.add([job.id, fence, said[0], said[1]])
@@ -353,8 +355,8 @@ class Jobs:
             del self._misfits[job.id]
             return (FAIL, failure)
         if not waits_ms:
-            values = {"id": job.context.id, "type": job.context.type, "why": failure[0][1][:200]}
-            self._note("a task is for another version of the code, and given back for other workers", values)
+            values = {"id": job.context.id, "type": job.context.type, "reason": failure[0][1][:200]}
+            self._note("task released for a worker with another version of the app", values)
             if len(self._misfits) > MISFITS_MAX:
                 del self._misfits[next(iter(self._misfits))]
         return (SNOOZE, max(MISFIT_MS_MIN, waits_ms // 4))
@@ -412,7 +414,7 @@ class Jobs:
                 self.last_lines.send(job)
             if grace_ms is not None:
                 heapq.heappush(self._timers, (self._clock.monotonic_ms() + grace_ms, job.fence, GRACE))
-            self._note("told a handler to stop", {"id": context.id, "type": context.type, "why": why.value})
+            self._note("stopping handler", {"id": context.id, "type": context.type, "reason": why.value})
 
     def _give_up(self, job: Job) -> None:
         """It was told to stop, and its grace is over: a process is killed, what
@@ -423,5 +425,5 @@ class Jobs:
         self.held.pop(job.fence, None)
         job.is_given_up = True
         values = {"id": job.context.id, "type": job.context.type, "executor": job.handler.executor}
-        self._note("a handler does not stop; it keeps its slot", values)
+        self._note("handler did not stop and still occupies its slot", values)
         self._notify_if_overdue(job)

@@ -108,8 +108,9 @@ class Memory:
         with self._lock:
             if owner is not None and self._owners.setdefault(key, owner) is not owner:
                 raise InvalidRequest(
-                    "the same method of two objects, or two functions of the same name, are called as steps with equal "
-                    "arguments, so a later run could not tell which is which: say what each is known by, step(key=...)"
+                    "two different steps have the same name and equal arguments, so a replay could not tell them "
+                    "apart. This happens with the same method of two objects, or with two functions of the same name. "
+                    "Give each call its own key with `step(key=...)`."
                 )
             count = self._counts.get(key, 0)
             self._counts[key] = count + 1

@@ -46,15 +46,15 @@ class NeedsUpgrade(Snooze):
 
 def old_cluster() -> NeedsUpgrade:
     return NeedsUpgrade(
-        "this task has steps, which a cluster can remember once all of its nodes run a version that knows them: "
-        "tq cluster-status shows which do not",
+        "this task uses steps, but some broker nodes run a version of tq that cannot store them. Upgrade every node. "
+        "`tq cluster-status` shows which nodes are outdated.",
         60,
     )
 
 
 def old_worker() -> NeedsUpgrade:
     return NeedsUpgrade(
-        "this task remembers steps of a later version of tq, and goes on at a worker that has it: upgrade this one",
+        "this task's step history was written by a newer version of tq. Upgrade this worker to run the task.",
         10,
     )
 
@@ -82,8 +82,8 @@ class Writing:
         if len(row) > limits.MEMORY_ROW_BYTES_MAX:
             self._fail(
                 MemoryLost(
-                    f"a step has run, but what it returned has {len(row):,} bytes, of which a task can remember "
-                    f"{limits.MEMORY_ROW_BYTES_MAX:,}: store it elsewhere, and return a reference"
+                    f"a step ran, but its result is too large to store: {len(row):,} bytes, and the limit is "
+                    f"{limits.MEMORY_ROW_BYTES_MAX:,}. Store the data elsewhere and return a reference to it."
                 )
             )
             return
@@ -158,7 +158,7 @@ def _refused(error: TqError) -> BaseException:
         return old_cluster()
     if error.fault != "caller":
         return error  # it may pass: another attempt goes on from here
-    return MemoryLost(f"the broker does not take what the task shall remember: {error.message}")
+    return MemoryLost(f"the broker rejected a write to the task's step history: {error.message}")
 
 
 def _lost(answers: list[Any]) -> BaseException | None:
@@ -166,9 +166,10 @@ def _lost(answers: list[Any]) -> BaseException | None:
         if item.__class__ is list:
             if item[0] == ReportOutcome.FULL:
                 return MemoryLost(
-                    f"the task remembers as much as it can: {limits.MEMORY_ROWS_MAX:,} steps, waits and submits, of which "
-                    f"submit_many() is one, {limits.MEMORY_BYTES_MAX:,} bytes, {limits.UNDOS_MAX:,} undos. A loop without "
-                    "end goes on in a new task: submit it with the present state, as in poll.submit(state), and return"
+                    f"the task's step history is full. The limits are {limits.MEMORY_ROWS_MAX:,} steps, waits and "
+                    f"submissions (`submit_many()` counts as one), {limits.MEMORY_BYTES_MAX:,} bytes and "
+                    f"{limits.UNDOS_MAX:,} compensations. To continue a long loop, submit a new task with the current "
+                    "state, as in `poll.submit(state)`, and return."
                 )
             return Stopped()  # another attempt may run
     return None

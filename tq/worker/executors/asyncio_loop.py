@@ -76,7 +76,7 @@ class AsyncioLoop:
             raise self._failure
         if self._death is not None:
             what = f"{type(self._death).__name__}: {self._death}"
-            raise ResourceFailed(f"the asyncio loop ended while it made its resources, by {what}") from self._death
+            raise ResourceFailed(f"the asyncio event loop stopped while creating resources: {what}") from self._death
         return self._values
 
     @property
@@ -121,7 +121,7 @@ class AsyncioLoop:
         self._orders.append((kind, job))
         if not self._is_called:
             self._is_called = True
-            assert self._loop is not None, "open() comes first"
+            assert self._loop is not None, "open() must be called first"
             try:
                 self._loop.call_soon_threadsafe(self._take)
             except RuntimeError:  # closed: it ended by itself, which ends the worker
@@ -150,9 +150,7 @@ class AsyncioLoop:
             except (SystemExit, KeyboardInterrupt, RuntimeError) as error:
                 if serving.done() or loop.is_closed():
                     raise
-                self._log.error(
-                    "a handler, or a task that it left behind, has stopped the asyncio loop; it goes on", exc_info=error
-                )
+                self._log.error("asyncio event loop resumed after task code stopped it", exc_info=error)
 
     async def _serve(self) -> None:
         loop = asyncio.get_running_loop()
@@ -208,9 +206,9 @@ class AsyncioLoop:
         """What nobody looked at."""
         whose = what.get("task") or what.get("future") or what.get("handle")
         self._log.error(
-            "on the asyncio loop, and nobody looked at it",
-            what=what.get("message"),
-            whose=None if whose is None else repr(whose)[:200],
+            "unhandled error on the asyncio event loop",
+            error=what.get("message"),
+            source=None if whose is None else repr(whose)[:200],
             exc_info=what.get("exception"),
         )
 

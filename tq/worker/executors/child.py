@@ -116,7 +116,7 @@ class Channel:
         data = pipe_protocol.pack(fields)
         with self._lock:
             if not self.is_open:
-                raise BrokenPipeError("a handler has closed the pipe to the worker")
+                raise BrokenPipeError("a handler closed this process's pipe to the worker")
             self._socket.sendall(data)
 
     def leave(self, fields: list[Any]) -> None:
@@ -204,7 +204,7 @@ class Child:
             self._channel.send([pipe_protocol.SAVE, context.fence, number, data])
         except OSError as error:
             self._saves.pop(number, None)
-            done(BrokerUnavailable(f"the checkpoint cannot be sent: {error}"))
+            done(BrokerUnavailable(f"cannot send the checkpoint to the worker's main process: {error}"))
 
     def end_with(self, context: Context, said: Said) -> None:
         """End this process, whose handler does not end by itself: that is the outcome. Called on another thread."""
@@ -228,7 +228,7 @@ class Child:
             self._channel.send([pipe_protocol.REMEMBER, context.fence, number, rows])
         except OSError as error:
             self._memories.pop((context.fence, number), None)
-            done(BrokerUnavailable(f"the worker cannot be told of a step: {error}"))
+            done(BrokerUnavailable(f"cannot send the step record to the worker's main process: {error}"))
 
     def _remembered(self, fence: int, number: int, time_ms: int, answers: list[Any], error: list[Any] | None) -> None:
         done = self._memories.pop((fence, number), None)
@@ -244,7 +244,7 @@ class Child:
             self._channel.send([pipe_protocol.MORE, context.fence, number, cursor, is_memory])
         except OSError as error:
             self._questions.pop(number, None)
-            got(BrokerUnavailable(f"the worker cannot be asked for results: {error}"))
+            got(BrokerUnavailable(f"cannot request more results from the worker's main process: {error}"))
 
     def _got(self, number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None) -> None:
         got = self._questions.pop(number, None)
@@ -303,7 +303,11 @@ class Child:
         ) = frame  # fmt: skip
         handler = self._handlers.get(type_)
         if handler is None:  # the module's handlers differ from process to process
-            said = failed("ConfigError", f"the child process has no handler for {type_!r}", "")
+            message = (
+                f"the child process has no handler for {type_!r}. The module must register the same tasks every time "
+                "it is imported."
+            )
+            said = failed("ConfigError", message, "")
             self._channel.send([pipe_protocol.SAID, fence, *said, False])
             return
         context = Context(

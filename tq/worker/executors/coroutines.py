@@ -40,7 +40,8 @@ from tq.worker.log import get_log
 
 SLICE_S: Final = 0.005
 LOOKS: Final = 3
-LEFT: Final = "a handler left something behind on the event loop: enter scopes and nurseries by `with`, and start tasks in your own"
+LEFT: Final = "handler leaked a trio cancel scope, nursery or task"
+LEAK_HINT: Final = "enter cancel scopes and nurseries using `with`, and start trio tasks only in your own nurseries"
 
 
 class Coroutines:
@@ -87,7 +88,7 @@ class Coroutines:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run)
         except* (Exception, SystemExit, KeyboardInterrupt) as group:  # noqa: BLE001 - users' code
-            get_log().error(LEFT, exc_info=group.exceptions[0])
+            get_log().error(LEFT, hint=LEAK_HINT, exc_info=group.exceptions[0])
         if self._jobs and not self._is_waking:
             self._wake_one()
 

@@ -57,13 +57,13 @@ class Unpacker:
         while len(buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(buffer, start)
             if length > limits.FRAME_BYTES_MAX:
-                raise ValueError(f"a frame of {length} bytes")
+                raise ValueError(f"a frame of {length} bytes exceeds the size limit")
             end = start + _LENGTH.size + length
             if len(buffer) < end:
                 break
             frame = cbor.loads(bytes(buffer[start + _LENGTH.size : end]))
             if type(frame) is not list or len(frame) < 2:
-                raise ValueError("a frame of another shape")
+                raise ValueError("a frame must be a list of at least two items")
             frames.append(frame)
             start = end
         if start:

@@ -165,7 +165,7 @@ class Processes:
         try:
             children = [self._spawn() for _ in range(count)]
         except OSError as error:
-            return ResourceFailed(f"no child process could be started: {error.strerror}")
+            return ResourceFailed(f"cannot start a child process: {error.strerror}")
         for child in children:
             failure = await self._get_ready(child)
             if failure is not None:
@@ -177,10 +177,10 @@ class Processes:
             failure = (await self._receive(child))[1]
         except ChildEnded:
             await self._see_off(child, WAIT_S)
-            return ResourceFailed(f"a child process did not get ready: {_told(child.process.returncode)}")
+            return ResourceFailed(f"{_told(child.process.returncode)} during startup")
         if failure is not None:
             await self._see_off(child, WAIT_S)
-            return ResourceFailed(f"in a child process: {failure[1]}")
+            return ResourceFailed(f"a child process failed to start: {failure[1]}")
         child.is_ready = True
         self._idle.append(child)
         return None
@@ -192,7 +192,7 @@ class Processes:
                 child = self._spawn()
             except OSError as error:
                 # No memory, no descriptors, too many processes: like any failure of the attempt, with its backoff.
-                self._done(job, failed("OSError", f"no child process could be started: {error.strerror}", ""))
+                self._done(job, failed("OSError", f"cannot start a child process: {error.strerror}", ""))
                 return
         job.handle = child
         job.read_lines = lambda: child.spare.lines(job.fence)[0]
@@ -258,7 +258,7 @@ class Processes:
         if why is None and child.life.is_measured:
             why = child.life.grown(rss_bytes(child.process.pid))
         if why is None and child.is_worn:
-            why = "handlers have left too many threads or descriptors in it, or lowered its limits"
+            why = "handlers leaked too many threads or file descriptors, or lowered a hard resource limit"
         if why is None:
             self._idle.append(child)
         else:
@@ -274,7 +274,7 @@ class Processes:
         error = None if frame is None else frame[1]
         if error is not None:
             await self._see_off(child, WAIT_S)
-            text = f"the child process cannot load its handlers: {error[1]}"
+            text = f"the child process could not load the app: {error[1]}"
             self._end(job, failed(error[0], text, error[2]))
             return False
         child.is_ready = frame is not None
@@ -283,8 +283,9 @@ class Processes:
             if not is_stopped and not child.is_late:
                 child.is_late = True
                 get_log().warning(
-                    "a child process takes long to import the module; tasks with a short time-out wait in the queue",
+                    "child process is slow to import the app",
                     pid=child.process.pid,
+                    hint="tasks with a short timeout are returned to their queue until the import finishes",
                 )
             if trio.current_time() - child.begun_s > LOAD_S:
                 self._nursery.start_soon(self._see_off, child, 0)
@@ -314,7 +315,7 @@ class Processes:
                 number, data = aside
                 answer = partial(_saved, child, number)
                 if fence != job.fence:
-                    answer(StaleFence("the attempt that keeps this is over"))
+                    answer(StaleFence("cannot save the checkpoint: the attempt has already ended"))
                 elif job.context.channel is None:
                     answer(None)
                 else:
@@ -348,7 +349,7 @@ class Processes:
             job.context.channel.remember(job.context, number, rows, done)
 
     async def _retire(self, child: Child, why: str) -> None:
-        get_log().info("a child process ends", pid=child.process.pid, why=why)
+        get_log().info("recycling child process", pid=child.process.pid, reason=why)
         child.hang_up()
         await self._see_off(child, END_S)  # if the worker stops first, ``close`` waits for the child
 
@@ -517,7 +518,7 @@ def _job_frame(job: Job) -> bytes:
 def _told(code: int) -> str:
     if code < 0:
         try:
-            return f"its process was ended by {signal.Signals(-code).name}"
+            return f"the child process was killed by {signal.Signals(-code).name}"
         except ValueError:
-            return f"its process was ended by signal {-code}"
-    return f"its process ended with exit code {code}"
+            return f"the child process was killed by signal {-code}"
+    return f"the child process terminated with exit code {code}"

@@ -53,13 +53,13 @@ class Life:
         self._tasks += 1
         if self._tasks_max is None or self._tasks < self._tasks_max:
             return None
-        return f"it has run {self._tasks} tasks"
+        return f"--max-tasks reached (tasks run: {self._tasks})"
 
     def grown(self, rss_bytes: int) -> str | None:
         """A process that is too large from the start still runs one task: it would else begin anew for ever."""
         if self._memory_bytes_max is None or not self._tasks or rss_bytes <= self._memory_bytes_max:
             return None
-        return f"it takes {rss_bytes // limits.MIB} MiB of memory"
+        return f"--max-memory-mb reached (memory used: {rss_bytes // limits.MIB} MiB)"
 
 
 def _drawn(limit: int | None, random: Random) -> int | None:

@@ -53,7 +53,7 @@ class Threads:
             try:
                 thread.start()
             except RuntimeError as error:  # too many, or no memory: like any failure of the attempt, with its backoff
-                self._done(job, failed("RuntimeError", f"no thread could be started: {error}", ""))
+                self._done(job, failed("RuntimeError", f"cannot start a thread for the handler: {error}", ""))
                 return
         job.handle = thread
         thread.inbox.put(job)

@@ -27,7 +27,7 @@ def load_told(target: str) -> handlers.Loaded:
         error.__traceback__ = behind_loaders(error.__traceback__)
         told = "".join(traceback.format_exception(error)).rstrip()
         raise ConfigError(
-            f"module {target.partition(':')[0]!r} cannot be loaded:\n{told}{_named_like_pythons(error)}"
+            f"cannot import module {target.partition(':')[0]!r}:\n{told}{_named_like_pythons(error)}"
         ) from error
 
 
@@ -36,7 +36,9 @@ def _named_like_pythons(error: BaseException) -> str:
     name = getattr(error.obj, "__name__", None) if isinstance(error, AttributeError) else getattr(error, "name", None)
     if name not in sys.stdlib_module_names or not os.path.exists(f"{name}.py"):
         return ""
-    return f"\n{name}.py here has the name of one of Python's own modules, which is found in its place: rename it"
+    return (
+        f"\nYour {name}.py has the same name as a standard library module, which was imported instead. Rename the file."
+    )
 
 
 def behind_loaders(trace: TracebackType | None) -> TracebackType | None:

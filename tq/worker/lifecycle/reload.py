@@ -162,15 +162,15 @@ def until_it_begins(run: Callable[[], int], since_ms: int, wait: Callable[[float
         folders = {os.getcwd(), *(os.path.dirname(path) for path in paths)}
         watch = Watch(since_ms, lambda: paths | _all_python_files(folders), sorted(folders))
         if isinstance(error, ConfigError):
-            log.error("cannot begin; waiting for a change of the code", why=error.message)
+            log.error("worker failed to start, waiting for a code change", error=error.message)
         else:
             error.__traceback__ = behind_loaders(error.__traceback__)
-            log.error("cannot begin; waiting for a change of the code", exc_info=error)
+            log.error("worker failed to start, waiting for a code change", exc_info=error)
         path = watch.look()
         while path is None:
             wait(POLL_S)
             path = watch.look()
-        log.info("begins anew", why=f"{path} has changed")
+        log.info("worker restarting", reason=f"{path} changed")
         return anew
 
 

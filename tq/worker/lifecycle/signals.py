@@ -101,5 +101,5 @@ class LastResort:
     def _watch(self, code: int) -> None:
         if not self._disarmed.wait(self._wait_s):
             where = stands_at(threading.main_thread().ident or 0)
-            get_log().error("what handlers do or need does not end; the process is ended around it", code=code, **where)
+            get_log().error("handlers or resources did not stop in time, forcing exit", code=code, **where)
             self.end_now(code)

@@ -51,4 +51,4 @@ class Slots:
         elif held and all(job.context.waits for job in running):
             self._held_since_ms = None
             types = sorted({job.context.type for job in running})
-            get_log().warning("all slots are held by handlers that wait for other tasks", types=types, hint=HINT)
+            get_log().warning("all slots are blocked waiting for other tasks", types=types, hint=HINT)

@@ -27,7 +27,10 @@ from tq.worker.log import get_log
 LOOK_S: Final = 0.25
 HELD_MS: Final = 1_000  # without a sign, before it is said
 LOST_MS: Final = 1_000  # the same at the end of a drain: a busy machine must not look like a held loop
-HINT: Final = "await what waits (trio.sleep, asyncio.sleep, handle.aresult()), or write the handler as def: then it runs in a thread"
+HINT: Final = (
+    "replace blocking calls with awaited ones (trio.sleep, asyncio.sleep, handle.aresult), or define the handler with "
+    "`def` so that it runs in a thread"
+)
 Post = Callable[[Callable[[], None]], object]
 """Run a function on the loop soon; from any thread."""
 
@@ -101,14 +104,12 @@ class Watch(threading.Thread):
             if loop.asked_ms is None:
                 if loop.is_told:
                     loop.is_told = False
-                    self._log.info("the event loop goes on", loop=loop.name)
+                    self._log.info("event loop is no longer blocked", loop=loop.name)
                 loop.asked_ms = now_ms
                 loop.post(loop.answer)
             elif now_ms - loop.asked_ms >= HELD_MS and not loop.is_told:
                 loop.is_told = True
-                self._log.warning(
-                    "a handler holds the event loop: nothing else runs there", loop=loop.name, **held_by(loop.thread)
-                )
+                self._log.warning("handler is blocking the event loop", loop=loop.name, **held_by(loop.thread))
         asked_ms = self.loops[0].asked_ms
         if is_over and asked_ms is not None and now_ms - asked_ms >= LOST_MS:
             self._on_end()

@@ -38,8 +38,8 @@ def _refusing(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
         if forks.is_copy() or CURRENT.get(None) is None:
             return original(*arguments, **named)
         raise SystemExit(
-            f"os.{name}() would end the worker and all tasks that run there: return or raise instead, or give the handler a process of"
-            ' its own with executor="process"'
+            f"a handler cannot call os.{name}(), because that would terminate the worker and all of its running tasks. "
+            'Return or raise an exception instead, or run the handler in its own process with executor="process".'
         )
 
     return call

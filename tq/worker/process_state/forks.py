@@ -29,8 +29,8 @@ SIGNALS: Final = (
 )
 """That stop a worker. The last one comes when its terminal is closed, unless it was started with nohup."""
 LOOP: Final = (
-    "tq: a handler on an event loop made a copy of its process by fork, and the copy came back to the loop. It ends here: use "
-    "subprocess instead, or let the copy end with os._exit() before it awaits anything.\n"
+    "tq: terminating a process that an async handler forked, because it returned to the worker's event loop. Use "
+    "`subprocess` instead, or call `os._exit()` in the forked process before it awaits anything.\n"
 )
 
 

@@ -55,12 +55,12 @@ class Leftovers:
         threads, descriptors = threading.active_count(), lowest_free()
         if threads > self._threads_max:
             self._threads_max = 2 * threads
-            self._log.warning("threads pile up: handlers start them and do not end them", threads=threads)
+            self._log.warning("handlers may be leaking threads", threads=threads)
         if descriptors > self._descriptors_max:
             self._descriptors_max = (descriptors + most_descriptors()) // 2
             self._log.warning(
-                "descriptors pile up: handlers open files or connections and do not close them",
+                "handlers may be leaking file descriptors",
                 open=descriptors,
-                most=most_descriptors(),
+                limit=most_descriptors(),
             )
         return {"threads": threads, "descriptors": descriptors}

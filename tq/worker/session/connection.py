@@ -43,7 +43,7 @@ class Connection:
         with trio.move_on_after(HELLO_S):
             answer, *self._early = await self.read()
             return greeted(answer)
-        raise Lost(f"HELLO was not answered within {HELLO_S:g} s")
+        raise Lost(f"the broker did not respond to the handshake within {HELLO_S:g} s")
 
     def send(self, messages: list[m.Message]) -> list[tuple[m.Message, TqError]]:
         """Write now what the kernel takes. A connection that is over takes nothing, and ``read`` says so.
@@ -60,7 +60,7 @@ class Connection:
             except PayloadTooLarge as error:
                 unfit.append((message, error))
             except (TypeError, ValueError, OverflowError) as error:
-                unfit.append((message, InvalidRequest(f"it cannot be encoded: {error}")))
+                unfit.append((message, InvalidRequest(f"cannot encode the request: {error}")))
         self._write(b"".join(frames))
         return unfit
 
@@ -129,4 +129,4 @@ async def dial(address: Address, access: Access, names: Names, within_ms: int = 
         except RuntimeError as error:  # the system gives us no more threads
             raise Lost(str(error)) from error
         return Connection(way, address)
-    raise Lost(f"no connection within {within_ms} ms")
+    raise Lost(f"could not connect within {within_ms} ms")

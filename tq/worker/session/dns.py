@@ -55,13 +55,13 @@ class Names:
             return look_up.found
         if last is not None:
             return last
-        raise look_up.error or TimeoutError(f"the address of {address[0]} was not found within {wait_s:.3g} s")
+        raise look_up.error or TimeoutError(f"the DNS lookup of {address[0]} timed out after {wait_s:.3g} s")
 
     def _run(self, address: Address, look_up: LookUp) -> None:
         try:
             look_up.found = self._look_up(*address, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # the second: no name at all
-            look_up.error = error if isinstance(error, OSError) else OSError(f"{address[0]!r} is no name of a host")
+            look_up.error = error if isinstance(error, OSError) else OSError(f"{address[0]!r} is not a valid host name")
         with self._lock:
             if look_up.found:
                 self._last[address] = look_up.found

@@ -136,10 +136,10 @@ class Heartbeats(threading.Thread):
                 return 0  # it was an old connection; a new one may do
             self._failures += 1
             if self._failures == 1:
-                self._log.warning("a heartbeat failed", reason=str(lost), session=beat.session.hex())
+                self._log.warning("heartbeat failed", reason=str(lost), session=beat.session.hex())
             return backoff_ms(self._failures, self._random.below(1 << 16))
         if self._failures:
-            self._log.info("heartbeats go on", failures=self._failures)
+            self._log.info("heartbeats resumed", failures=self._failures)
         self._failures = 0
         return beat.heartbeat_ms
 
@@ -184,9 +184,10 @@ class Heartbeats(threading.Thread):
         if beat is not None and late_ms > max(LATE_MS_MIN, beat.heartbeat_ms // LATE_PARTS):
             # The interpreter was held, or the whole process: who runs now is suspect.
             self._log.warning(
-                'a heartbeat was late: a handler that holds the interpreter belongs into executor="process"',
+                "heartbeat was late",
                 late_ms=late_ms,
                 running=beat.running,
+                hint='if a handler holds the GIL for long periods, run it with executor="process"',
             )
 
 
@@ -231,7 +232,7 @@ class Wire:
     def ask(self, answer_s: float, request: m.Message) -> m.Message:
         """The reply, which may be an ErrorReply of this request."""
         if self._protocol.state is State.LEAVING:
-            raise Lost("the broker stops")
+            raise Lost("the broker is shutting down")
         try:
             self._socket.settimeout(answer_s)
             self._socket.sendall(self._protocol.send(request))
@@ -242,7 +243,7 @@ class Wire:
                     if message.TYPE & REPLY_BIT:
                         return message  # type: ignore[no-any-return]  # pushes are passed over; of GOAWAY the state knows
         except TimeoutError as error:
-            raise Lost(f"no answer within {answer_s:.3g} s") from error
+            raise Lost(f"the broker did not respond within {answer_s:.3g} s") from error
         except OSError as error:
             raise Lost(reason(error)) from error
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from tq.protocol import messages as m
 
 DEFAULT: Final = "default"
-UNKNOWN: Final = "nobody knows this queue"
+UNKNOWN: Final = "queue name may be misspelled"
 """The event of the log."""
 
 
@@ -47,7 +47,7 @@ class Doubts:
             near = difflib.get_close_matches(name, sorted(self._known | theirs), 1)
             if not (theirs or near):
                 continue
-            meant = f"did you mean {near[0]!r}? " if near else ""
-            hint = f"{meant}It has no tasks and no settings, and no task of the app names it; its tasks will be run if some come"
+            meant = f" Did you mean {near[0]!r}?" if near else ""
+            hint = f"the queue has no tasks or settings, and the app does not use it. Serving it anyway.{meant}"
             said.append({"queue": name, "hint": hint})
         return said

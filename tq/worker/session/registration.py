@@ -16,13 +16,13 @@ from tq.worker.core import Settings
 
 def fitting(settings: Settings, types: Iterable[str]) -> Settings:
     """The same, with facts about the machine as text that can be sent. Raises ConfigError."""
-    _check_name("the name of the worker", settings.name)
-    _check_names(
-        "queue", settings.queues, limits.SESSION_QUEUES_MAX, "name those that this worker shall serve with --queues"
-    )
-    _check_names("task type", list(types), limits.SESSION_TYPES_MAX, "split the module, and run a worker for each part")
+    _check_name("the worker name", settings.name)
+    _check_names("queue", settings.queues, limits.SESSION_QUEUES_MAX, "Select this worker's queues with `--queues`.")
+    _check_names("task type", list(types), limits.SESSION_TYPES_MAX, "Split the app, and run a worker for each part.")
     if not 1 <= settings.concurrency <= limits.SESSION_TASKS_MAX:
-        raise ConfigError(f"concurrency is {settings.concurrency}: it must be 1 to {limits.SESSION_TASKS_MAX:,}")
+        raise ConfigError(
+            f"--concurrency is {settings.concurrency}: it must be between 1 and {limits.SESSION_TASKS_MAX:,}"
+        )
     info = {key: sound(value) if isinstance(value, str) else value for key, value in settings.info.items()}
     return attrs.evolve(settings, info=info)
 
@@ -31,15 +31,15 @@ def _check_names(what: str, names: list[str], most: int, way_out: str) -> None:
     for name in names:
         _check_name(f"{what} {name[: limits.NAME_CHARS_MAX]!r}", name)
     if len(names) > most:
-        raise ConfigError(f"there are {len(names):,} names of a {what}: a worker takes {most:,}; {way_out}")
+        raise ConfigError(f"the worker has {len(names):,} {what}s, but the limit is {most:,}. {way_out}")
 
 
 def _check_name(what: str, name: str) -> None:
     if not 0 < len(name) <= limits.NAME_CHARS_MAX:
         raise ConfigError(f"{what} has {len(name)} characters: it must have 1 to {limits.NAME_CHARS_MAX}")
     if sound(name) != name:
-        raise ConfigError(f"{what} holds what is no character: write it in UTF-8")
+        raise ConfigError(f"{what} contains an invalid character: it must be valid UTF-8")
     try:
         check_name("name", name)
     except InvalidRequest as error:
-        raise ConfigError(f"{what} cannot be used: {error.detail['bound']}") from error
+        raise ConfigError(f"{what} is invalid: {error.detail['bound']}") from error

@@ -14,8 +14,8 @@ from tq.protocol import messages as m
 
 AGAIN_MS: Final = 1_000
 UPGRADED_MS: Final = 60_000
-REFUSED: Final = "a schedule of the app was refused"
-LATER: Final = "the schedules of the app are not in force yet"
+REFUSED: Final = "broker rejected a schedule"
+LATER: Final = "schedules are inactive until the brokers are upgraded"
 """Events of the log."""
 
 Note = Callable[[str, dict[str, Any]], None]
