@@ -57,7 +57,7 @@ def test_each_node_of_a_cluster_has_addresses_of_its_own() -> None:
     assert [place.name for place in places] == ["n1", "n2", "n3"]
     assert [place.listen for place in places] == ["127.0.0.1:4000", "127.0.0.1:4010", "127.0.0.1:4020"]
     assert len({address for place in places for address in (place.listen, place.metrics, place.peer, place.page)}) == 12
-    with pytest.raises(ConfigError, match="1 addresses for 3 nodes"):
+    with pytest.raises(ConfigError, match=r"--listen .*expected 3, got 1"):
         choose_places("127.0.0.1:4000", 3, {}, Ports())
 
 
@@ -106,14 +106,14 @@ def test_it_says_what_it_started() -> None:
     assert banner(Plan()) == [
         "web UI at http://127.0.0.1:8080",
         "broker at 127.0.0.1:7379, metrics at http://127.0.0.1:9091/metrics",
-        "data in /tmp/tq-dev-x (removed at the end; --data DIR keeps it)",
-        "worker runs tq.samples, and starts again when its files change",
+        "data in /tmp/tq-dev-x (deleted on exit; use --data DIR to keep it)",
+        "worker runs tq.samples and restarts when your code changes",
         "in another terminal:",
         "  tq submit --type echo --payload hello --wait",
-        "Ctrl-C stops both",
+        "Ctrl-C stops the broker and the worker",
     ]
     lines = banner(Plan("mail.tasks:app", data=Path("d"), reload=False))
-    assert "data in /tmp/tq-dev-x (kept)" in lines
+    assert "data in /tmp/tq-dev-x (kept on exit)" in lines
     assert "worker runs mail.tasks:app" in lines
     assert "  tq workers; tq queue-depth --watch" in lines
 

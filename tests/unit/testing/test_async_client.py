@@ -93,7 +93,7 @@ def test_each_wait_ends_at_its_own_time(play: Play) -> None:
                 for seconds in (90, 10, 45):
                     group.start_soon(wait_for, seconds)
             assert ends == [10, 45, 90]
-            with pytest.raises(WaitTimeout, match="nothing is going to"):
+            with pytest.raises(WaitTimeout, match="would never end"):
                 await broker.async_client.wait(task.id)
 
     play(scenario)

@@ -51,7 +51,7 @@ def test_a_majority_that_is_gone_is_told_and_comes_back() -> None:
         with pytest.raises(BrokerUnavailable):
             nodes.client.submit("echo", request_timeout=20)
         assert nodes.leader is None
-        with pytest.raises(InvalidState, match="nobody leads"):
+        with pytest.raises(InvalidState, match=r"elect\(\)"):
             nodes.kill("leader")
         with pytest.raises(Breach, match="a leader"):
             nodes.elect()
@@ -70,10 +70,10 @@ def test_power_and_stop() -> None:
         nodes.advance(5)
         stopped = nodes.stop("leader")
         assert nodes.elect() != stopped
-        with pytest.raises(InvalidState, match="does not run"):
+        with pytest.raises(InvalidState, match="not running"):
             nodes.kill(stopped)
         nodes.restart(stopped)
-        with pytest.raises(InvalidState, match="runs"):
+        with pytest.raises(InvalidState, match="already running"):
             nodes.restart(stopped)
 
 
@@ -139,7 +139,7 @@ def test_a_node_with_another_state_is_seen() -> None:
 
 
 def test_a_task_that_is_lost_is_seen() -> None:
-    with pytest.raises(Breach, match=r"the contract was not kept; this is a bug of tq:\nlost"), cluster(1) as nodes:  # noqa: PT012
+    with pytest.raises(Breach, match=r"bug in tq:\nlost"), cluster(1) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         store = nodes._world.hosts["n1"].store
         store.txn.delete(Table.TASKS, bytes.fromhex(submitted.id.replace("-", "")))

@@ -148,15 +148,15 @@ async def ships_beside_its_steps(order: str) -> str:
 @pytest.mark.parametrize(
     ("task", "why"),
     [
-        (pays_each_time, "other arguments each time"),
-        (differs, "it came to"),
+        (pays_each_time, "not deterministic"),
+        (differs, "after a crash"),
         (ships_beside_its_steps, "it has left already"),
     ],
 )
 def test_one_that_does_not_is_found(task: Any, why: str) -> None:
     with pytest.raises(AssertionError, match=why) as found:
         crash_at_each_step(task, "o")
-    assert "died at write" in found.value.__notes__[0]
+    assert "before write" in found.value.__notes__[0]
 
 
 @step
@@ -173,7 +173,7 @@ async def numbers_its_branches() -> None:
 
 
 def test_branches_that_may_swap_their_results_are_found() -> None:
-    with pytest.raises(AssertionError, match=r"call step new_number with equal arguments.*step\(key="):
+    with pytest.raises(AssertionError, match=r"step new_number .*step\(key="):
         crash_at_each_step(numbers_its_branches)
 
 

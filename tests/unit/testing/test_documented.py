@@ -543,7 +543,7 @@ def test_a_handler_that_never_ends_is_named() -> None:
     with memory_broker() as broker:
         broker.run(mine)
         polls.submit()
-        with pytest.raises(WaitTimeout, match="write it as async def"):
+        with pytest.raises(WaitTimeout, match="`async def`"):
             broker.advance(300)
 
 

@@ -72,7 +72,7 @@ def spoiled(what: str) -> None:
 
 @pytest.mark.parametrize("what", ["invented", "outcome", "fence", "read", "duplicate", "count"])
 def test_a_breach_is_seen(what: str) -> None:
-    with pytest.raises(Breach, match=rf"this is a bug of tq:\n(.|\n)*{what}"):
+    with pytest.raises(Breach, match=rf"bug in tq:\n(.|\n)*{what}"):
         spoiled(what)
 
 

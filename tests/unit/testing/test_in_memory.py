@@ -245,7 +245,7 @@ def test_without_a_worker_a_wait_ends() -> None:
         with pytest.raises(WaitTimeout, match="has not ended within 20 s"):
             handle.result(timeout=20)
         assert (broker.now - began).total_seconds() == pytest.approx(20, abs=1)
-        with pytest.raises(WaitTimeout, match=r"nothing is going to: .* Is there a worker"):
+        with pytest.raises(WaitTimeout, match=r"would never end: .* Is there a worker"):
             handle.result()
 
 

@@ -64,14 +64,14 @@ def test_the_seed_is_a_fixture_and_is_told_where_a_test_fails(play: Callable[...
         "    assert tq_seed == 4\n"
     )
     done.assert_outcomes(passed=1, failed=1)
-    done.stdout.fnmatch_lines(["*seed 5: override tq_seed to play another run*", "*assert 5 == 4*"])
+    done.stdout.fnmatch_lines(["*seed 5: *tq_seed*", "*assert 5 == 4*"])
     done.stdout.no_fnmatch_line("*seed 4:*")
 
 
 def test_without_an_app_it_says_what_to_write(play: Callable[..., pytest.RunResult]) -> None:
     done = play("def test_it(tq_inline): pass\n", conftest="")
     done.assert_outcomes(errors=1)
-    done.stdout.fnmatch_lines(["*write a fixture tq_app that returns your tq.App*"])
+    done.stdout.fnmatch_lines(["*UsageError: *`tq_app`*`tq.App`*"])
 
 
 def test_a_failing_verdict_is_an_error(play: Callable[..., pytest.RunResult]) -> None:
@@ -82,7 +82,7 @@ def test_a_failing_verdict_is_an_error(play: Callable[..., pytest.RunResult]) ->
         "    grants.append(Grant('w', None, 1, None, '00' * 16, 1, 1, 0, True))\n"
     )
     done.assert_outcomes(passed=1, errors=1)
-    done.stdout.fnmatch_lines(["*the contract was not kept*"])
+    done.stdout.fnmatch_lines(["*bug in tq*"])
 
 
 @pytest.mark.parametrize("module", ["tq.testing.plugin", "tq.testing"])

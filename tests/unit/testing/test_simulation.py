@@ -82,7 +82,7 @@ def test_done_is_when_all_have_ended() -> None:
 def test_what_is_not_done_is_told() -> None:
     with memory_broker() as broker:
         broker.client.submit("nobody-does-this")
-        with pytest.raises(WaitTimeout, match=r"not done after 100 s: \{'pending': 1\}, running at no worker"):
+        with pytest.raises(WaitTimeout, match=r"run_until_done.* 100 s .*\{'pending': 1\}.*by worker: none"):
             broker.run_until_done(timeout=100)
 
 
@@ -159,7 +159,7 @@ def test_it_is_for_one_block() -> None:
         broker.client.stats()
     with broker:
         broker.client.stats()
-    with pytest.raises(InvalidState, match="make another one"):
+    with pytest.raises(InvalidState, match="only once"):
         broker.__enter__()
 
 
@@ -173,11 +173,11 @@ def test_two_workers_of_one_name_are_refused() -> None:
 
 def test_what_is_no_app_is_refused() -> None:
     with memory_broker() as broker:
-        with pytest.raises(ConfigError, match="no handlers"):
+        with pytest.raises(ConfigError, match="Handlers` instance, got <object"):
             broker.worker(object())
         with pytest.raises(ConfigError, match="no tasks yet"):
             broker.worker(type(handlers(Book()))())
-        with pytest.raises(ConfigError, match=r"is no App: give what App\(\) made"):
+        with pytest.raises(ConfigError, match="App` instance, got <module 'pytest'"):
             broker.run(pytest)  # the module that has it, perhaps
 
 

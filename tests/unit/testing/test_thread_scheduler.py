@@ -109,7 +109,7 @@ def test_a_coroutine_that_blocks_its_loop_gets_what_it_waits_for(monkeypatch: py
         broker.run(app)
         assert blocks.submit("double").result() == 2
         assert blocks.submit("idly").result() == 2
-        with pytest.raises(TaskFailed, match="holds up its event loop"):
+        with pytest.raises(TaskFailed, match="blocking the event loop"):
             blocks.submit("slowly").result()
 
 
@@ -164,7 +164,7 @@ def test_time_passes_when_the_test_says_so() -> None:
         began = broker.now
         broker.advance(60)
         assert (broker.now - began).total_seconds() == 60
-    assert "still waited" in str(caught[0])
+    assert "still waiting" in str(caught[0])
 
 
 def test_threads_of_a_test_have_their_tasks_run_when_they_are_submitted() -> None:

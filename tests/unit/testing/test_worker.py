@@ -259,7 +259,7 @@ def test_its_notes_are_what_a_worker_logs() -> None:
         worker = broker.worker(handlers(Book()))
         broker.client.submit("fail", b"so sad", retry=Retry(max_attempts=1))
         broker.run_until_idle()
-        assert [event for event, _ in worker.notes] == ["session opened", "an attempt failed"]
+        assert [event for event, _ in worker.notes] == ["session opened", "attempt failed"]
         assert worker.notes[1][1]["error"] == "ValueError: so sad"
         assert repr(worker) == "<Worker worker-1 running, 0 running>"
 

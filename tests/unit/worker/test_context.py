@@ -76,7 +76,7 @@ def test_a_note_is_text_that_can_be_sent() -> None:
 
 
 def test_current_says_that_no_handler_runs() -> None:
-    with pytest.raises(NotInHandler, match="where no handler runs"):
+    with pytest.raises(NotInHandler, match=r"current\(\)"):
         current()
 
 

@@ -32,6 +32,8 @@ from tq.worker.attempts.outcomes import SAID_STOPPED, crashed
 from tq.worker.attempts.tracker import STOP_GRACE_MS
 from tq.worker.core import (
     CLOSE_MS,
+    NOT_TAKEN,
+    NOTHING_SAID,
     QUIET_OTHERS_MS,
     REFUSED,
     REFUSED_MS,
@@ -175,7 +177,7 @@ def test_a_grant_of_a_type_that_was_not_registered_goes_back() -> None:
     rig = Rig()
     assert rig.granted(rig.open(), grant(1, "unknown")) == []
     assert reports(rig.answer) == [[1, RELEASE]]
-    assert "granted a type that was not registered" in rig.events()
+    assert "task of an unregistered type released" in rig.events()
     assert not rig.core.jobs.held
 
 
@@ -192,7 +194,7 @@ def test_a_task_of_a_later_version_is_left_to_others() -> None:
     (job,) = rig.granted(claim, [later, 1, 0, 5, LEASE_MS, None, None], grant(6))
     assert (job.fence, list(rig.core.jobs.held)) == (6, [6])
     assert reports(rig.answer) == []
-    assert "granted a task that this version cannot read" in rig.events()
+    assert "task needs a newer version of tq" in rig.events()
     rig.core.drain()
     rig.core.received(m.ClaimReply(only(rig.answer, m.ClaimTask).rid, 5, [[later, 1, 0, 7, LEASE_MS, None, None]]))
     assert reports(rig.step()) == []
@@ -278,7 +280,7 @@ def test_a_stale_outcome_is_counted_and_told() -> None:
     rig.core.finished(job, DONE)
     rig.answered(only(rig.step(), m.TaskResult), [2, 4])
     assert rig.core.stats().stale == 1
-    assert "an outcome came too late" in rig.events()
+    assert "outcome discarded because the lease was lost" in rig.events()
 
 
 def test_large_results_are_spread_over_messages() -> None:
@@ -308,7 +310,7 @@ def test_a_refused_batch_is_sent_one_by_one_to_find_the_item_that_is_refused() -
     ((id, _fence, outcome, (error, permanent, _after)),) = instead.items
     assert (id, outcome, error[0], permanent) == (id_of(2), FAIL, "OutcomeRefused", True)
     assert "no room" in error[1]
-    assert [values["id"] for event, values in rig.notes if event == "an outcome was refused"] == [id_of(2).hex()]
+    assert [values["id"] for event, values in rig.notes if event == "broker rejected an outcome"] == [id_of(2).hex()]
     assert list(rig.core.jobs.held) == [2]
     assert reports(rig.refused(instead.rid, InvalidRequest("not even that"))) == []
     assert not rig.core.jobs.held, "its lease runs out"
@@ -375,9 +377,9 @@ def test_an_outcome_at_which_the_broker_always_fails_holds_up_nobody_and_becomes
     for _ in range(60):
         broker.serve([], 1_000)
     assert not rig.core.jobs.held, "not even a failure is taken"
-    assert len([event for event in rig.events() if "sent again" in event]) < 20
+    assert 0 < rig.events().count(NOT_TAKEN) < 20
     assert "OutcomeRefused" not in str(broker.taken)
-    assert any("nothing can be said of a task" in event for event in rig.events())
+    assert NOTHING_SAID in rig.events()
 
 
 def test_what_the_broker_failed_at_is_said_to_have_failed_and_may_be_tried_again() -> None:
@@ -386,7 +388,7 @@ def test_what_the_broker_failed_at_is_said_to_have_failed_and_may_be_tried_again
     (job,) = rig.granted(rig.open(), grant(1))
     rig.core.finished(job, DONE)
     broker.serve(rig.step())
-    while "an outcome was refused" not in rig.events():
+    while "broker rejected an outcome" not in rig.events():
         assert rig.core.jobs.held == {1: job}
         broker.serve([], 100)
     broker.is_refusing = False
@@ -449,13 +451,13 @@ def test_a_result_that_has_no_room_to_the_end_goes_back_with_the_session() -> No
 def test_a_crashed_child_costs_the_lease_of_its_attempt_alone() -> None:
     rig = Rig()
     first, second = rig.granted(rig.open(), grant(1, "p"), grant(2, "p"))
-    rig.core.finished(first, crashed("WorkerCrashed", "its process was ended by SIGSEGV"))
+    rig.core.finished(first, crashed("WorkerCrashed", "the child process was killed by SIGSEGV"))
     out = rig.step()
     assert first.fence not in rig.core.jobs.held
     assert reports(out) == []
     assert second.fence in rig.core.jobs.held
     assert not second.context.cancelled
-    assert "a task's process crashed" in rig.events()
+    assert "task process crashed" in rig.events()
 
 
 # ---- stopping ------------------------------------------------------------------------------------------
@@ -686,7 +688,7 @@ def test_a_good_bye_that_nobody_hears_has_an_end() -> None:
     assert rig.core.state is State.CLOSING
     rig.after(CLOSE_MS)
     assert rig.core.state is State.OVER
-    assert "could not take leave of the cluster" in rig.events()
+    assert "could not close the session" in rig.events()
 
 
 def test_the_good_bye_waits_for_outcomes_that_are_under_way() -> None:
@@ -856,7 +858,7 @@ def test_a_silent_broker_is_asked_and_then_given_up() -> None:
     assert not rig.core.wants_reconnect
     rig.after(1)
     assert rig.core.wants_reconnect
-    assert "the broker is silent" in rig.events()
+    assert "broker is not responding" in rig.events()
 
 
 def test_a_silent_broker_is_given_up_sooner_when_there_are_others() -> None:
@@ -895,5 +897,5 @@ def test_a_failed_attempt_is_reported_with_its_error() -> None:
     assert item == [id_of(1), 1, FAIL, [["ValueError", "no", "trace"], False, 5]]
     assert rig.core.stats().failed == 1
     ((event, values),) = [note for note in rig.notes if "attempt" in note[0]]
-    assert (event, values["type"], values["error"]) == ("an attempt failed", "t", "ValueError: no")
+    assert (event, values["type"], values["error"]) == ("attempt failed", "t", "ValueError: no")
     assert values["exception"] == "trace"

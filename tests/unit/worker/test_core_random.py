@@ -211,8 +211,12 @@ def test_whatever_happens_nothing_is_begun_twice_and_all_that_ended_is_told(numb
         run.turn(run.chance.choice([0, 50, 500]))
     assert core.state is State.OVER
     assert core.failure is None
-    if "could not take leave of the cluster" not in run.rig.events():
-        too_late = {values["fence"] for event, values in run.rig.notes if event == "an outcome came too late"}
+    if "could not close the session" not in run.rig.events():
+        too_late = {
+            values["fence"]
+            for event, values in run.rig.notes
+            if event == "outcome discarded because the lease was lost"
+        }
         assert run.said <= broker.applied.keys() | broker.stale | too_late, "an outcome was lost"
         assert not broker.leases, "a lease was kept"
     begun = {job.fence for job in run.rig.started}

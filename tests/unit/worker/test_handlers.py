@@ -65,11 +65,11 @@ def test_the_decorator_leaves_the_function_as_it_is() -> None:
     [
         (("", plain, None), "1 to 128 characters"),
         (("x" * (limits.NAME_CHARS_MAX + 1), plain, None), "1 to 128 characters"),
-        (("taken", plain, None), "has two handlers"),
-        (("t", "not callable", None), "cannot be called"),
-        (("t", plain, "fibre"), 'use "thread", "process", "async" or "asyncio"'),
-        (("t", coroutine, "thread"), 'async def: its executor is "async" or "asyncio"'),
-        (("t", plain, "async"), 'def: its executor is "thread" or "process"'),
+        (("taken", plain, None), "'taken' is already registered"),
+        (("t", "not callable", None), "got 'not callable'"),
+        (("t", plain, "fibre"), '''executor='fibre'.*"thread", "process", "async" or "asyncio"'''),
+        (("t", coroutine, "thread"), '`async def`.*Use "async" or "asyncio"'),
+        (("t", plain, "async"), '`def`.*Use "thread" or "process"'),
     ],
 )
 def test_what_does_not_fit_is_refused(arguments: tuple[Any, Any, Any], match: str) -> None:
@@ -102,17 +102,17 @@ def test_a_module_of_the_present_directory_is_found(folder: Path, name: str, tar
 @pytest.mark.parametrize(
     ("text", "target", "match"),
     [
-        (None, "nowhere_at_all", "there is no module 'nowhere_at_all'"),
-        (None, "nowhere_at_all.deep", "there is no module 'nowhere_at_all.deep'"),
-        ("", "empty_module", "has no app or HANDLERS"),
-        ("app = 3", "wrong_kind", "has no app or HANDLERS"),
-        (TABLE.format(name="HANDLERS"), "no_such_name:other", "has no other"),
-        ("from tq.worker.handlers import Handlers\napp = Handlers()", "no_handlers", "no_handlers.app has no handlers"),
-        (TABLE.format(name="mine"), "other_name", "did you mean other_name:mine\\?"),
-        ("import tq\nshop = tq.App()", "other_app", "did you mean other_app:shop\\?"),
-        (None, "shop/tasks.py", "'shop/tasks.py' is no name of a module: write it as in an import, 'shop.tasks'"),
-        (None, "./tasks.py:app", "write it as in an import, 'tasks'"),
-        (None, ".tasks", "write it as in an import, 'tasks'"),
+        (None, "nowhere_at_all", "find module 'nowhere_at_all'"),
+        (None, "nowhere_at_all.deep", "find module 'nowhere_at_all.deep'"),
+        ("", "empty_module", "'app' or 'HANDLERS'"),
+        ("app = 3", "wrong_kind", "'app' or 'HANDLERS'"),
+        (TABLE.format(name="HANDLERS"), "no_such_name:other", "named 'other'"),
+        ("from tq.worker.handlers import Handlers\napp = Handlers()", "no_handlers", "no_handlers.app has no tasks"),
+        (TABLE.format(name="mine"), "other_name", "`other_name:mine`"),
+        ("import tq\nshop = tq.App()", "other_app", "`other_app:shop`"),
+        (None, "shop/tasks.py", "'shop/tasks.py'.*'shop.tasks'"),
+        (None, "./tasks.py:app", ": 'tasks'"),
+        (None, ".tasks", ": 'tasks'"),
     ],
 )
 def test_a_target_without_handlers_says_what_is_missing(
@@ -166,7 +166,7 @@ def test_a_resource_has_one_maker() -> None:
     handlers = Handlers()
     assert handlers.resource("db")(plain) is plain
     assert handlers.resources == {"db": plain}
-    with pytest.raises(ConfigError, match="resource 'db' is made by two functions"):
+    with pytest.raises(ConfigError, match="'db' is already registered"):
         handlers.resource("db")
 
 
@@ -204,9 +204,7 @@ def test_a_module_that_another_one_hides_is_pointed_out(tmp_path: Path, monkeypa
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "tq.py").write_text(TABLE.format(name="HANDLERS"))
-    with pytest.raises(
-        ConfigError, match=r"tq.py here was not loaded, because another module has its name: rename it$"
-    ):
+    with pytest.raises(ConfigError, match=r"tq\.py .*Rename"):
         load("tq")
 
 

@@ -119,7 +119,7 @@ async def test_after_that_fails_does_not_hide_why_the_handler_did(rig: Rig) -> N
     said = await rig.run(Layer("a", rig.log, {"after": ValueError("no luck")}))
     assert said[1][0][:2] == ["tq.verdicts.Fatal", "x"]
     assert said[1][1] is True
-    assert "Then Layer.after() raised ValueError: no luck" in said[1][0][2]
+    assert "Layer.after() raised ValueError: no luck" in said[1][0][2]
 
 
 @pytest.mark.parametrize("where", ["before", "in", "out", "after"])
@@ -202,14 +202,14 @@ class Async(Middleware):
 @pytest.mark.parametrize(
     ("layer", "executors", "match"),
     [
-        (Plain(), ("thread", "asyncio"), r"middleware Plain has around\(\), and the handler of 'asyncio' is async def"),
+        (Plain(), ("thread", "asyncio"), r"Plain .*`async def` task 'asyncio'.*`around_async\(\)`"),
         (
             Async(),
             ("async", "process"),
-            r"Async has around_async\(\), and the handler of 'process' is def: write around",
+            r"Async .*`def` task 'process'.*`around\(\)`",
         ),
-        ("text", ("thread",), "give an object of a class derived from tq.Middleware"),
-        (Plain, ("thread",), "give an object"),
+        ("text", ("thread",), "tq.Middleware.*got 'text'"),
+        (Plain, ("thread",), "tq.Middleware.*got <class"),
     ],
 )
 def test_a_middleware_that_would_be_left_out_is_refused(layer: Any, executors: Any, match: str) -> None:

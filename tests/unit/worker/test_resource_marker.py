@@ -42,7 +42,7 @@ def test_who_calls_the_function_himself_is_told_to_pass_it() -> None:
         return db.size
 
     assert handler(Pool()) == 3
-    with pytest.raises(NotInHandler, match=r"<resource 'pool', filled by the worker> has no \.size.*pass the resource"):
+    with pytest.raises(NotInHandler, match=r"\.size on `resource\('pool'\)`"):
         handler()
     assert not hasattr(resource("pool"), "__wrapped__"), "tools look for such names"
 

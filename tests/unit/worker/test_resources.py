@@ -66,13 +66,13 @@ def test_each_is_made_where_it_is_asked_for(asks: dict[str, str], factories: dic
 @pytest.mark.parametrize(
     ("asks", "factories", "match"),
     [
-        ({"thread": "db"}, {}, "handler of 'thread' asks for the resource 'db'; there are: none"),
-        ({"thread": "db"}, {"dc": dict, "da": dict}, "there are: da, dc"),
-        ({"thread": "db"}, {"db": pool}, "is def, and asks for the resource 'db', which is made by async def"),
-        ({"process": "db"}, {"db": pool_context}, "make the handler async def, or the resource def"),
-        ({"async_": "db", "asyncio": "db"}, {"db": pool}, "on trio and on asyncio: it can be of one of them"),
-        ({"async_": "", "asyncio": ""}, {"db": pool}, "on trio and on asyncio"),
-        ({"thread": ""}, {"db": "text"}, "resource 'db' is 'text': give the function that makes it"),
+        ({"thread": "db"}, {}, "'thread' .*unknown resource 'db'.*: none"),
+        ({"thread": "db"}, {"dc": dict, "da": dict}, ": da, dc"),
+        ({"thread": "db"}, {"db": pool}, "`def` task 'thread' .*'db'.*`async def`"),
+        ({"process": "db"}, {"db": pool_context}, "`def` task 'process' .*'db'.*`async def`"),
+        ({"async_": "db", "asyncio": "db"}, {"db": pool}, "'db' .*trio and asyncio"),
+        ({"async_": "", "asyncio": ""}, {"db": pool}, "'db' .*trio and asyncio"),
+        ({"thread": ""}, {"db": "text"}, "'db' .*got 'text'"),
     ],
 )
 def test_what_cannot_be_given_is_refused(asks: dict[str, str], factories: dict[str, Any], match: str) -> None:
@@ -181,7 +181,7 @@ async def test_what_is_returned_is_not_entered_by_itself() -> None:
 
 async def test_one_that_cannot_be_made_is_named_and_those_before_it_are_closed() -> None:
     log = Log()
-    told = "resource 'db' could not be made: OSError: connection refused"
+    told = "'db': OSError: connection refused"
     with pytest.raises(ResourceFailed, match=told) as caught, ExitStack() as stack:
         make(["first", "db"], {"first": log.generator, "db": log.failing}, stack)
     assert isinstance(caught.value.__cause__, OSError)
@@ -198,7 +198,7 @@ async def test_one_that_cannot_be_closed_is_logged_and_the_others_are() -> None:
             make(["a", "b"], {"a": log.generator, "b": log.fails_to_close}, stack)
         async with AsyncExitStack() as astack:
             await make_async(["a", "b"], {"a": log.agenerator, "b": log.afails_to_close}, astack)
-    assert [(entry["event"], entry["resource"]) for entry in logs] == [("a resource could not be closed", "b")] * 2
+    assert [(entry["event"], entry["resource"]) for entry in logs] == [("could not close a resource", "b")] * 2
     assert log == ["generator", "generator closed"] * 2
 
 
@@ -212,6 +212,6 @@ def test_a_resource_that_calls_sys_exit_fails_like_any_other() -> None:
 
     with structlog.testing.capture_logs() as logs, ExitStack() as stack:
         make(["db"], {"db": exits}, stack)
-    assert [entry["event"] for entry in logs] == ["a resource could not be closed"]
+    assert [entry["event"] for entry in logs] == ["could not close a resource"]
     with pytest.raises(ResourceFailed, match="SystemExit: no DATABASE_URL"):
         make(["db"], {"db": fails}, ExitStack())

@@ -402,7 +402,7 @@ def test_resources_that_cannot_be_made_end_it_before_it_connects(inside: Broker)
     handlers = Handlers(resources={"first": first, "db": failing})
     handlers.register("t", lambda payload, ctx: None)
     with FakeBroker(inside) as broker:
-        with pytest.raises(ResourceFailed, match="resource 'db' could not be made: OSError: refused"):
+        with pytest.raises(ResourceFailed, match="'db': OSError: refused"):
             Worker(broker, handlers).run(lambda: None)
         assert broker.connections == 0
         assert log == ["closed"]

@@ -75,7 +75,8 @@ def test_who_says_that_an_error_is_for_good_is_believed_and_may_fail() -> None:
     assert caught(RetryAfter(5), lambda error: True)[1][1:] == [False, 5_000], "a verdict means what it says"
     _outcome, (error, permanent, _after) = caught(ValueError("x"), lambda error: 1 / 0)
     assert permanent is False
-    assert error[1] == "x (and whether to give up could not be told: ZeroDivisionError: division by zero)"
+    assert error[1].startswith("x (")
+    assert "ZeroDivisionError: division by zero" in error[1]
 
 
 def test_a_class_of_a_module_is_named_with_it() -> None:
@@ -112,7 +113,7 @@ def test_an_exception_that_cannot_be_shown_is_told_all_the_same() -> None:
         def __str__(self) -> str:
             raise KeyError("no words")
 
-    assert "could not be made: KeyError" in caught(Mute())[1][0][1]
+    assert "str() raised KeyError" in caught(Mute())[1][0][1]
 
 
 def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays() -> None:

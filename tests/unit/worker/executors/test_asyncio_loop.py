@@ -252,7 +252,7 @@ def test_what_nobody_looked_at_is_logged(rig: Rig) -> None:
         rig.until_ended(1)
         rig.start(rig.quick, 2)
         rig.until_ended(2)
-    (entry,) = [entry for entry in logs if "nobody looked at it" in entry["event"]]
+    (entry,) = [entry for entry in logs if "unhandled error" in entry["event"]]
     assert entry["log_level"] == "error"
     assert str(entry["exc_info"]) == "left behind"
 
@@ -338,7 +338,7 @@ def test_one_that_ends_the_loop_is_told_where_the_worker_begins() -> None:
     async def exits() -> int:
         raise KeyboardInterrupt("no licence")
 
-    with pytest.raises(ResourceFailed, match="ended while it made its resources, by KeyboardInterrupt: no licence"):
+    with pytest.raises(ResourceFailed, match="loop stopped.*KeyboardInterrupt: no licence"):
         rig.asyncio.open({"db": exits})
     rig.asyncio.close()
 
@@ -354,7 +354,7 @@ def test_one_that_cannot_be_made_is_raised_where_the_worker_begins() -> None:
     async def failing() -> int:
         raise OSError("refused")
 
-    with pytest.raises(ResourceFailed, match="resource 'db' could not be made: OSError: refused"):
+    with pytest.raises(ResourceFailed, match="'db': OSError: refused"):
         rig.asyncio.open({"first": first, "db": failing})
     rig.asyncio.close()
     assert closed == [1]

@@ -442,4 +442,5 @@ async def test_no_child_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
         await rig.until_ended(1)
         outcome, (error, permanent, _after) = rig.ends.of(1)
         assert (outcome, permanent) == (FAIL, False)
-        assert "no child process could be started" in error[1]
+        assert error[0] == "OSError"
+        assert "child process" in error[1]

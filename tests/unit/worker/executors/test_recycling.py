@@ -14,7 +14,8 @@ def tasks_of_a_life(tasks_max: int, seed: int) -> int:
     for count in range(1, 10_000):
         why = life.task_ended()
         if why is not None:
-            assert why == f"it has run {count} tasks"
+            assert "--max-tasks" in why
+            assert f" {count})" in why
             return count
     raise AssertionError("it lives for ever")
 
@@ -38,7 +39,7 @@ def test_lives_end_above_so_much_memory() -> None:
         life = Life(recycling, SeededRandom(seed))
         life.task_ended()
         bound = next(mb for mb in range(1, 1_100) if life.grown(mb * limits.MIB) is not None)
-        assert life.grown(bound * limits.MIB) == f"it takes {bound} MiB of memory"
+        assert f" {bound} MiB" in str(life.grown(bound * limits.MIB))
         bounds.add(bound)
     assert min(bounds) >= 900
     assert max(bounds) <= 1_001

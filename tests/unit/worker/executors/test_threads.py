@@ -252,7 +252,7 @@ def test_without_a_thread_the_attempt_fails_and_the_next_one_may_run(rig: Rig, m
         patch.setattr(threading.Thread, "start", fails)
         rig.threads.start(a_job(rig.handlers, "t", b"", 1))
     assert rig.ends.of(1)[0] == FAIL
-    assert "no thread could be started" in rig.ends.of(1)[1][0][1]
+    assert "can't start new thread" in rig.ends.of(1)[1][0][1]
     rig.threads.start(a_job(rig.handlers, "t", b"", 2))
     rig.until_ended(2)
     assert rig.ends.of(2)[0] == COMPLETE

@@ -28,7 +28,7 @@ def test_it_is_told_from_its_own_lines_on(
     with pytest.raises(ConfigError) as caught:
         load_told("fails_to_load:app")
     told = caught.value.message.splitlines()
-    assert told[0] == "module 'fails_to_load' cannot be loaded:"
+    assert told[0] == "cannot import module 'fails_to_load':"
     assert told[-1].startswith(last)
     assert [line for line in told if "importlib" in line or "handlers.py" in line] == []
     assert f'File "{tmp_path}/fails_to_load.py", line 1' in caught.value.message
@@ -37,7 +37,7 @@ def test_it_is_told_from_its_own_lines_on(
 def test_what_we_say_ourselves_needs_no_traceback() -> None:
     with pytest.raises(ConfigError) as caught:
         load_told("nowhere_at_all")
-    assert caught.value.message.startswith("there is no module 'nowhere_at_all'")
+    assert caught.value.message.startswith("cannot find module 'nowhere_at_all'")
 
 
 @pytest.mark.parametrize("text", ["from queue import RULES\n", "import queue\nqueue.RULES\n"])
@@ -48,5 +48,5 @@ def test_a_module_that_is_named_like_one_of_pythons_is_pointed_out(
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "flat_project.py").write_text(text)
     (tmp_path / "queue.py").write_text("RULES = {}\n")
-    with pytest.raises(ConfigError, match=r"queue.py here has the name of one of Python's own modules.*rename it$"):
+    with pytest.raises(ConfigError, match=r"queue\.py .*standard library.*Rename"):
         load_told("flat_project")

@@ -148,7 +148,10 @@ def test_code_that_cannot_be_loaded_is_told_and_the_next_change_waited_for(
     with structlog.testing.capture_logs() as logs:
         assert until_it_begins(run, NOW_MS, wait, ANEW) == ANEW
     assert len(waits) == 3
-    assert [entry["event"] for entry in logs] == ["cannot begin; waiting for a change of the code", "begins anew"]
+    assert [entry["event"] for entry in logs] == [
+        "worker failed to start, waiting for a code change",
+        "worker restarting",
+    ]
     assert isinstance(logs[0]["exc_info"], SyntaxError)
     files = [frame.filename for frame in traceback.extract_tb(logs[0]["exc_info"].__traceback__)]
     assert not any(file.endswith("tq/worker/lifecycle/reload.py") for file in files), "our own frames are left out"
@@ -177,4 +180,4 @@ def test_what_a_change_may_mend_is_waited_for(
 
     with structlog.testing.capture_logs() as logs:
         assert until_it_begins(run, NOW_MS, lambda _seconds: write(tmp_path / "a.py", "", 1), ANEW) == ANEW
-    assert (logs[0].get("why") == str(error)) == isinstance(error, ConfigError)
+    assert (logs[0].get("error") == str(error)) == isinstance(error, ConfigError)

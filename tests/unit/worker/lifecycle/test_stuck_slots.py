@@ -55,7 +55,7 @@ def test_handlers_that_all_wait_for_other_tasks_are_told_once() -> None:
     running[0].context.waits = 1
     assert looked() == [], "one of them does"
     running[1].context.waits = 2
-    assert looked() == ["all slots are held by handlers that wait for other tasks"]
+    assert looked() == ["all slots are blocked waiting for other tasks"]
 
 
 @pytest.mark.parametrize("runtime", [None, "trio", "asyncio"])

@@ -49,10 +49,10 @@ def test_a_loop_that_is_held_is_said_once_and_when_it_goes_on() -> None:
         assert logs == []
         for _ in range(5):
             rig.after(HELD_MS)
-        assert [entry["event"] for entry in logs] == ["a handler holds the event loop: nothing else runs there"]
+        assert [entry["event"] for entry in logs] == ["handler is blocking the event loop"]
         rig.turn()
         rig.after(1)
-        assert logs[-1]["event"] == "the event loop goes on"
+        assert logs[-1]["event"] == "event loop is no longer blocked"
 
 
 def test_a_loop_without_coroutines_is_left_asleep() -> None:

@@ -28,7 +28,7 @@ def test_handlers_are_refused_them(monkeypatch: pytest.MonkeyPatch, call: Any, n
     variables = copy_context()
     variables.run(CURRENT.set, a_context())
     with exits.refused():
-        with pytest.raises(SystemExit, match=rf"os.{name}\(\) would end the worker"):
+        with pytest.raises(SystemExit, match=rf'os\.{name}\(\).*executor="process"'):
             variables.run(call)
         assert called == []
         call()

@@ -126,7 +126,7 @@ async def test_a_broker_that_stops_before_hello_is_no_connection() -> None:
 
 async def test_a_hello_that_is_not_answered_has_an_end(autojump_clock: trio.abc.Clock) -> None:
     peer = Peer()
-    with pytest.raises(Lost, match="HELLO was not answered"):
+    with pytest.raises(Lost, match="handshake"):
         await peer.connection.greet("w")
     peer.close()
 

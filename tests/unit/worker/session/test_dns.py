@@ -46,7 +46,7 @@ def test_what_was_found_last_is_taken_while_the_name_server_is_away() -> None:
     for _ in range(3):
         assert found(names, "broker.test", 60) == ["127.0.0.1"]
     assert server.asked == 2, "one look-up at a time"
-    with pytest.raises(TimeoutError, match="not found within"):
+    with pytest.raises(TimeoutError, match=r"other\.test .*0\.01 s"):
         names.find(("other.test", 7), 0.01)
     server.places = ("127.0.0.2",)
     server.is_there.set()

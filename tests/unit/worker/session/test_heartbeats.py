@@ -161,7 +161,7 @@ def test_a_connection_that_is_lost_is_replaced_and_the_beat_sent_again(start: St
         assert broker.connections == 4
         assert len(broker.requests) == 4
     events = [log["event"] for log in logs]
-    assert events.count("a heartbeat failed") == 1
+    assert events.count("heartbeat failed") == 1
 
 
 def test_goaway_moves_it_to_another_connection(start: Start) -> None:

@@ -11,7 +11,7 @@ from tq.errors import Backpressure
 from tq.protocol import messages as m
 from tq.worker.session.queue_warnings import UNKNOWN, Doubts
 
-NEAR = "did you mean 'mail'?"
+NEAR = "Did you mean 'mail'?"
 
 
 def said(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[str, bool]]:

@@ -28,19 +28,19 @@ def test_what_fits_can_be_sent() -> None:
 @pytest.mark.parametrize(
     ("change", "types", "words"),
     [
-        ({"name": ""}, ["t"], "the name of the worker has 0 characters"),
+        ({"name": ""}, ["t"], "worker name has 0 characters"),
         ({"name": "n" * 129}, ["t"], "has 129 characters: it must have 1 to 128"),
-        ({"name": "\udce9"}, ["t"], "write it in UTF-8"),
-        ({"name": "a\nb"}, ["t"], "the name of the worker cannot be used: no control characters"),
+        ({"name": "\udce9"}, ["t"], "worker name .*UTF-8"),
+        ({"name": "a\nb"}, ["t"], "worker name .*control characters"),
         ({"queues": ["q" * 129]}, ["t"], "queue 'qqq"),
         (
             {"queues": [f"q{n}" for n in range(101)]},
             ["t"],
-            "a worker takes 100; name those that this worker shall serve",
+            "101 queues.* 100.*--queues",
         ),
         ({"concurrency": 0}, ["t"], "concurrency is 0"),
-        ({}, [f"t{n}" for n in range(1_001)], "a worker takes 1,000; split the module"),
-        ({}, ["\ud800"], "task type '.ud800' holds what is no character"),
+        ({}, [f"t{n}" for n in range(1_001)], "1,001 task types.* 1,000"),
+        ({}, ["\ud800"], "task type '.ud800' .*UTF-8"),
     ],
 )
 def test_what_does_not_is_named_with_a_way_out(change: dict[str, Any], types: list[str], words: str) -> None:
