@@ -130,8 +130,8 @@ def test_a_module_that_is_not_there_ends_it(ground: Ground) -> None:
     dev = Dev(ground, "--no-reload", module="no.such.module")
     dev.process.start()
     assert dev.process.wait(60) == 2
-    assert "worker | tq: there is no module 'no.such.module'" in dev.said
-    assert "dev    | the worker ended with exit code 2" in dev.said
+    assert "worker | tq: cannot find module 'no.such.module'" in dev.said
+    assert "dev    | the worker exited with code 2" in dev.said
     assert dev.folders == []
 
 
@@ -142,7 +142,7 @@ def test_a_port_that_is_taken_is_told(ground: Ground) -> None:
         dev.process.start()
         assert dev.process.wait(60) == 1
     assert dev.address in dev.said
-    assert "dev    | the broker ended with exit code 1" in dev.said
+    assert "dev    | the broker exited with code 1" in dev.said
 
 
 def test_kill_9_leaves_nothing_behind(ground: Ground) -> None:
@@ -184,9 +184,10 @@ def test_a_cluster_whose_nodes_are_killed_and_started_by_commands(ground: Ground
     with Client(addresses) as client:
         id = client.submit("tasks.say", b"{}", queue="words").id
         killed = tq("dev", "--kill", "leader", brokers=addresses)
-        (name,) = re.findall(r"^(n[123]) was killed with -9$", killed.stdout, re.MULTILINE)
+        (name,) = re.findall(r"^(n[123]) was killed with SIGKILL$", killed.stdout, re.MULTILINE)
         assert (
-            tq("dev", "--kill", name, brokers=addresses).stderr == f"tq: {name} does not run: tq dev --start {name}\n"
+            tq("dev", "--kill", name, brokers=addresses).stderr
+            == f"tq: {name} is not running. Start it with `tq dev --start {name}`.\n"
         )
         assert client.wait(id, 30).result == b'"ONE"'
         assert client.wait(client.submit("tasks.say", b"{}", queue="words").id, 30).result == b'"ONE"'
@@ -194,7 +195,11 @@ def test_a_cluster_whose_nodes_are_killed_and_started_by_commands(ground: Ground
         assert tq("dev", "--start", "all", brokers=addresses).stdout == f"{name} started\n"
         eventually("all are there", lambda: client.cluster_status()["may_lose"] == 1, dev.process)
         os.kill(dev.child(str(dev.folders[0] / "n1.toml")).pid, signal.SIGKILL)
-        eventually("it is told", lambda: "n1 was killed by signal 9; the others go on" in dev.said, dev.process)
+        eventually(
+            "it is told",
+            lambda: "n1 was killed by signal 9. Restart it with `tq dev --start n1`" in dev.said,
+            dev.process,
+        )
     children = dev.children
     assert dev.interrupt() == 0
     assert not any(child.is_running() for child in children)

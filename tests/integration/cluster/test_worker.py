@@ -220,7 +220,7 @@ def test_a_thread_that_does_not_stop_keeps_its_slot_and_is_seen(field: Field) ->
     field.until_marked("begun", id, worker)
     assert field.client.cancel(id, grace=0.2) == "cancelling"
     assert field.end_of(id).state == "cancelled"
-    eventually("it says so", lambda: "keeps its slot" in worker.tail(), worker)
+    eventually("it says so", lambda: "still occupies its slot" in worker.tail(), worker)
     eventually("it is counted", lambda: field.workers()[0].stats.get("stuck") == 1, worker)
     assert field.end_of(field.submit("echo", b"on")).result == b"on", "the other slot works on"
 
@@ -357,10 +357,10 @@ def test_a_worker_started_before_its_broker_waits_for_it(ground: Ground) -> None
 def test_a_worker_that_cannot_begin_says_why(ground: Ground) -> None:
     broker = ground.broker()
     cases = [
-        ("no.such.module", [], "there is no module"),
-        ("tq.limits", [], "no app or HANDLERS"),
-        ("tq.samples", ["--queues", " , "], "no queue is named"),
-        ("tq.samples", ["--log-level", "loud"], "log level 'loud'"),
+        ("no.such.module", [], "find module 'no.such.module'"),
+        ("tq.limits", [], "'app' or 'HANDLERS'"),
+        ("tq.samples", ["--queues", " , "], "--queues is empty"),
+        ("tq.samples", ["--log-level", "loud"], "--log-level 'loud'"),
     ]
     workers = [
         ground.worker(broker, module, *arguments, name=f"w{number}")

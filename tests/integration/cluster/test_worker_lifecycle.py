@@ -117,7 +117,7 @@ def test_a_worker_that_takes_too_much_memory_begins_anew(field: Field) -> None:
     """)
     worker = field.worker("--max-memory-mb", "150", "--concurrency", "1")
     assert len(set(field.results(field.submit("leak", 8)))) >= 2
-    assert "MiB of memory" in worker.tail()
+    assert "--max-memory-mb reached" in worker.tail()
 
 
 def test_child_processes_end_singly(field: Field) -> None:
@@ -260,11 +260,14 @@ def test_resources_and_middleware_serve_each_kind_of_handler(field: Field) -> No
 
 NO_DATABASE = "make(): raise OSError('no database')"
 FAILURES = {
-    "thread": (f"def {NO_DATABASE}", "resource 'db' could not be made: OSError: no database"),
-    "async": (f"async def {NO_DATABASE}", "resource 'db' could not be made: OSError: no database"),
-    "asyncio": (f"async def {NO_DATABASE}", "resource 'db' could not be made: OSError: no database"),
-    "process": (f"def {NO_DATABASE}", "in a child process: resource 'db' could not be made: OSError: no database"),
-    "crashing": ("def make(): os._exit(7)", "a child process did not get ready: its process ended with exit code 7"),
+    "thread": (f"def {NO_DATABASE}", "resource 'db': OSError: no database"),
+    "async": (f"async def {NO_DATABASE}", "resource 'db': OSError: no database"),
+    "asyncio": (f"async def {NO_DATABASE}", "resource 'db': OSError: no database"),
+    "process": (
+        f"def {NO_DATABASE}",
+        "child process failed to start: cannot create resource 'db': OSError: no database",
+    ),
+    "crashing": ("def make(): os._exit(7)", "exit code 7 during startup"),
 }
 
 

@@ -170,7 +170,7 @@ def test_who_would_end_the_process_fails_alone(worker: Process, client: Client) 
         info = client.wait(client.submit(f"tasks.ends_{executor}", retry=Retry(max_attempts=1)).id, WAIT_S)
         assert info.error is not None
         assert (info.state, info.crashes, info.error[0]) == ("dead", 0, "SystemExit")
-        assert "os._exit() would end the worker" in info.error[1]
+        assert "cannot call os._exit()" in info.error[1]
     assert worker.alive
 
 
@@ -214,5 +214,5 @@ def test_what_a_handler_does_to_the_worker_keeps_it_from_nothing(
     for _ in range(2):
         info = client.wait(client.submit("tasks.where", queue="spoilt").id, WAIT_S)
         assert info.result == b'"%s"' % bytes(shared_ground.folder.resolve())
-    eventually("signals are taken back", lambda: "they are taken back" in worker.tail(), worker)
+    eventually("signals are taken back", lambda: "restored shutdown signal handlers" in worker.tail(), worker)
     assert worker.stop() == 0

@@ -252,7 +252,7 @@ def test_options_are_judged_where_they_are_declared(app: App, options: dict[str,
 
 def test_a_name_is_taken_once(app: App) -> None:
     app.task(name="t")(one)
-    with pytest.raises(ConfigError, match="'t' has two handlers"):
+    with pytest.raises(ConfigError, match="'t' is already registered"):
         app.task(name="t")(one)
 
 

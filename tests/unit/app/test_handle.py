@@ -57,7 +57,7 @@ def test_a_task_does_not_wait_for_itself(is_async: bool) -> None:
         def again() -> None:
             again.submit().result()
 
-    with inline(app), pytest.raises(TaskFailed, match="the handler waits for its own task"):
+    with inline(app), pytest.raises(TaskFailed, match="cannot wait for its own result"):
         again.submit().result()
 
 

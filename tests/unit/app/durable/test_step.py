@@ -172,8 +172,8 @@ def test_what_a_later_version_has_remembered_is_left_to_its_workers(loop: Loop) 
     runs.rows += [[0, step_record.sleep(b"key", 1, None)], [0, cbor.dumps([99, b"other", "name", 0])]]
     with structlog.testing.capture_logs() as logs:
         assert runs.run()[0] == SNOOZE
-    assert [line["event"] for line in logs] == ["a task waits for an upgrade"]
-    assert "upgrade this one" in logs[0]["why"]
+    assert [line["event"] for line in logs] == ["task postponed until tq is upgraded"]
+    assert "Upgrade this worker" in logs[0]["reason"]
     assert not done
     assert len(runs.rows) == 2
 

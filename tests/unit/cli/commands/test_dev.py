@@ -77,7 +77,7 @@ def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: P
     [
         (["--nodes", "2"], "one of 1, 3, 5, 7"),
         (["--kill", "n1", "--start", "n1"], "not both"),
-        (["--kill", "n1", "--listen", "127.0.0.1:1"], "no tq dev --nodes N runs here"),
+        (["--kill", "n1", "--listen", "127.0.0.1:1"], "tq dev --nodes 3"),
         (["gone.py"], "there is no file gone.py"),
     ],
 )
