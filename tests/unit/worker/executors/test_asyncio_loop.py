@@ -338,7 +338,7 @@ def test_one_that_ends_the_loop_is_told_where_the_worker_begins() -> None:
     async def exits() -> int:
         raise KeyboardInterrupt("no licence")
 
-    with pytest.raises(ResourceFailed, match="loop stopped.*KeyboardInterrupt: no licence"):
+    with pytest.raises(ResourceFailed, match=r"loop stopped.*KeyboardInterrupt: no licence"):
         rig.asyncio.open({"db": exits})
     rig.asyncio.close()
 
