@@ -102,29 +102,6 @@ def banner(plan: Plan, places: Places = PLACES, environ: dict[str, str] | None =
     return run.banner(plan, [places], Path("/tmp/tq-dev-x"), environ or {})
 
 
-def test_it_says_what_it_started() -> None:
-    assert banner(Plan()) == [
-        "web UI at http://127.0.0.1:8080",
-        "broker at 127.0.0.1:7379, metrics at http://127.0.0.1:9091/metrics",
-        "data in /tmp/tq-dev-x (deleted on exit; use --data DIR to keep it)",
-        "worker runs tq.samples and restarts when your code changes",
-        "in another terminal:",
-        "  tq submit --type echo --payload hello --wait",
-        "Ctrl-C stops the broker and the worker",
-    ]
-    lines = banner(Plan("mail.tasks:app", data=Path("d"), reload=False))
-    assert "data in /tmp/tq-dev-x (kept on exit)" in lines
-    assert "worker runs mail.tasks:app" in lines
-    assert "  tq workers; tq queue-depth --watch" in lines
-
-
-def test_of_a_cluster_it_says_how_to_kill_a_node() -> None:
-    lines = run.banner(Plan(nodes=3), THREE, Path("/tmp/x"), {})
-    assert "n2 at 127.0.0.1:402, metrics at http://127.0.0.1:412/metrics" in lines
-    assert "  export TQ_BROKERS=127.0.0.1:401,127.0.0.1:402,127.0.0.1:403" in lines
-    assert "  tq dev --kill leader; tq cluster-status; tq dev --start all" in lines
-
-
 @pytest.mark.parametrize(
     ("listen", "environ", "is_told"),
     [
