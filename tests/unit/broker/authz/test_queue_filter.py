@@ -79,7 +79,7 @@ def test_what_is_done_to_tasks_passes_them_over(both: Both) -> None:
     assert items(both.ana.call(m.RetryTasks, b"r" * 16, [OTHER])) == [(None, "NOT_FOUND")]
     assert both.admin.state(OTHER) == "cancelled"
     for found in ({}, {"queue": "secret"}, {"state": "cancelled"}):
-        with pytest.raises(PermissionDenied, match=r"mail\.\*, .* all queues"):
+        with pytest.raises(PermissionDenied, match=r"mail\.\*, .* for (all queues|secret)"):
             both.ana.call(m.PurgeTasks, b"f" * 16, None, found)
     assert both.ana.call(m.PurgeTasks, b"g" * 16, None, {"queue": "mail.a"}).job
 

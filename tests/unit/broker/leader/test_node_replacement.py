@@ -85,7 +85,7 @@ def test_what_would_do_harm_is_refused_and_told_why(incarnation: bytes | None) -
         asked.ask(lost, incarnation)
     with pytest.raises(InvalidRequest, match="is the leader"):
         asked.ask(asked.leader, incarnation)
-    with pytest.raises(InvalidRequest, match="one of n1, n2, n3"):
+    with pytest.raises(InvalidRequest, match="member: n1, n2, n3"):
         asked.ask("n9", incarnation)
     asked.lose(lost)
     asked.reachable.discard(other)

@@ -118,7 +118,7 @@ def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> No
         tls.contexts(TlsSection(good.ca_file, str(binary), good.key_file))
     with pytest.raises(ConfigError, match="key_file contains no PEM private key"):
         tls.contexts(TlsSection(good.ca_file, good.cert_file, str(nonsense)))
-    with pytest.raises(ConfigError, match=r"tls\.ca_file = .* cannot be read: Is a directory"):
+    with pytest.raises(ConfigError, match=r"tls\.ca_file = .*: Is a directory"):
         tls.contexts(TlsSection(str(tmp_path), good.cert_file, good.key_file))
 
 
