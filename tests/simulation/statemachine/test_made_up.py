@@ -16,17 +16,17 @@ from tests.simulation.statemachine import made_up
 from tq.statemachine.commands import FORMAT
 
 ADDED = {
-    "task_options.py": [
+    "model/task_options.py": [
         ("    FAIR_KEY = 16\n", f"    MADE_UP = {made_up.NUMBER}\n"),
         ("SINCE: Final[dict[int, int]] = {", f"Option.MADE_UP: {FORMAT + 1},"),
         ("    result_ttl_ms: int = limits.RESULT_TTL_MS_DEFAULT\n", "    made_up: str | None = None\n"),
         ("FIELDS: Final = (\n", '    Field("made_up", "TEXT", "", Text(), is_carried=IS_CARRIED),\n'),
     ],
-    "client/tasks.py": [
+    "client/task_records.py": [
         ("    rate: str | None = None\n", "    made_up: str | None = None\n"),
         ("    members: dict[str, int] | None = None\n", "    made_up: str | None = None\n"),
     ],
-    "machine/commands.py": [(f"FORMAT = {FORMAT}\n", f"FORMAT = {FORMAT + 1}\n")],
+    "statemachine/commands.py": [(f"FORMAT = {FORMAT}\n", f"FORMAT = {FORMAT + 1}\n")],
 }
 """By file: behind which text which one is put."""
 

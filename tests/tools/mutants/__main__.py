@@ -35,8 +35,8 @@ def suites(copy: Path, mutant: Mutant, by: str | None) -> Iterator[Suite]:
     if by:
         yield again(by)
     for path in dict.fromkeys([change.path for change in mutant.changes]):
-        _, room, name = path.split("/", 2)
-        own = f"tests/unit/{room}/test_{name.rpartition('/')[2]}"
+        package, _, name = path.removeprefix("tq/").rpartition("/")
+        own = f"tests/unit/{package}/test_{name}"
         if (copy / own).exists():
             yield Tests((own,))
     yield from MUTANTS[mutant]

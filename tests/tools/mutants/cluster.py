@@ -35,42 +35,54 @@ MUTANTS = (
     # ---- a cluster that begins with a backup ------------------------------------------------------------
     _broker(
         "a restored log begins at the index of its backup, so that fences are given out twice",
-        ("broker/offline/restoring.py", "len(sessions) + 1, wall_ms * 1000)", "len(sessions) + 1, 0)"),
+        ("broker/offline/restore.py", "len(sessions) + 1, wall_ms * 1000)", "len(sessions) + 1, 0)"),
     ),
     _broker(
         "nodes that come empty vote for each other before they have the restored state",
-        ("raft/identity.py", "for index in self._restored.values():", "for index in ():"),
-        ("raft/identity.py", "record.is_restored and ident.admitted_index != record.admitted_index", "False"),
+        ("raft/membership/bootstrap.py", "for index in self._restored.values():", "for index in ():"),
+        (
+            "raft/membership/bootstrap.py",
+            "record.is_restored and ident.admitted_index != record.admitted_index",
+            "False",
+        ),
     ),
     # ---- new nodes, and those that were removed ----------------------------------------------------------
     _broker(
         "a node that waits to be added to one cluster founds another",
-        ("raft/identity.py", "        if self.waits_to_be_added:\n            return\n", ""),
+        ("raft/membership/bootstrap.py", "        if self.waits_to_be_added:\n            return\n", ""),
     ),
     _broker(
         "a directory that was removed is heard",
-        ("raft/identity.py", "            if is_new:\n                return None\n", "            return None\n"),
+        (
+            "raft/membership/bootstrap.py",
+            "            if is_new:\n                return None\n",
+            "            return None\n",
+        ),
     ),
     _broker(
         "who is added takes older copies of the others' directories for the latest",
-        ("broker/member.py", "        if identity.was_added:\n", "        if False:\n"),
+        ("broker/cluster_member.py", "        if identity.was_added:\n", "        if False:\n"),
     ),
     _broker(
         "the configuration says who belongs to the cluster, not the log",
-        ("broker/forwarding/roster.py", "voting.members or list(known)", "list(known) or voting.members"),
+        ("broker/core/address_book.py", "voting.members or list(known)", "list(known) or voting.members"),
     ),
     _broker(
         "an older copy from when the node was alone leads beside the cluster",
-        ("broker/peers.py", "        for reason in self.table.farewells(OUTDATED):\n", "        for reason in ():\n"),
+        (
+            "broker/server/peers.py",
+            "        for reason in self.table.farewells(OUTDATED):\n",
+            "        for reason in ():\n",
+        ),
     ),
     _broker(
         "a new node is added though nobody can reach it where it says that it listens",
-        ("broker/leader/adding.py", "if obstacle := self.waiting_room.obstacle(name):", "if obstacle := None:"),
+        ("broker/leader/membership.py", "if obstacle := self.waiting_room.obstacle(name):", "if obstacle := None:"),
     ),
     _broker(
         "a new node is added though another member cannot reach it",
         (
-            "broker/leader/waiting_room.py",
+            "broker/leader/join_requests.py",
             "            if member in self._context.routing.reachable:\n",
             "            if member == name:\n",
         ),
@@ -79,7 +91,7 @@ MUTANTS = (
     _broker(
         "a new address forgets that its node only follows",
         (
-            "raft/voting.py",
+            "raft/membership/changes.py",
             "id: attrs.evolve(seat, addresses=",
             "id: Admission(seat.incarnation, seat.index, addresses=",
         ),
@@ -88,7 +100,7 @@ MUTANTS = (
     _broker(
         "a relayed request that was answered is answered again when the way is lost",
         (
-            "broker/forwarding/relay.py",
+            "broker/cluster/relay.py",
             "                out.in_flight.discard(message.rid)\n",
             "                pass\n",
         ),
@@ -96,7 +108,7 @@ MUTANTS = (
     _broker(
         "what is in flight at a leader that cannot be reached any more is not answered",
         (
-            "broker/forwarding/relay.py",
+            "broker/cluster/relay.py",
             "if out.leader == peer]:\n            self._lose(",
             "if out.leader == peer]:\n            out.in_flight.clear()\n            self._lose(",
         ),
@@ -107,24 +119,24 @@ MUTANTS = (
     ),
     _broker(
         "an end that could not be told is never told",
-        ("broker/forwarding/relay.py", "            self._unsent[peer, kind, id] = None\n", "            pass\n"),
+        ("broker/cluster/relay.py", "            self._unsent[peer, kind, id] = None\n", "            pass\n"),
     ),
     _broker(
         "a client that leaves is not told to the leader",
         (
-            "broker/forwarding/relay.py",
+            "broker/cluster/relay.py",
             "        self._send_end(out.leader, CLOSED, out.id)\n\n    def _send_end",
             "\n    def _send_end",
         ),
     ),
     _broker(
         "a reply that cannot be sent to the follower is lost in silence",
-        ("broker/forwarding/relay.py", "            raise BrokenPipeError\n", "            pass\n"),
+        ("broker/cluster/relay.py", "            raise BrokenPipeError\n", "            pass\n"),
     ),
     _broker(
         "a refused relay is not answered: NotLeader is swallowed",
         (
-            "broker/forwarding/relay.py",
+            "broker/cluster/relay.py",
             '            raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)\n',
             "            return\n",
         ),
@@ -140,20 +152,20 @@ MUTANTS = (
     _broker(
         "what was held for a leader is forgotten",
         (
-            "broker/forwarding/held_requests.py",
+            "broker/cluster/held_requests.py",
             "                ask(one.asker, one.message)\n",
             "                pass\n",
         ),
     ),
     _broker(
         "what is held for a leader is held without end",
-        ("broker/forwarding/routing.py", "HOLD_MS: Final = 1_000", "HOLD_MS: Final = 1_000_000"),
+        ("broker/core/routing.py", "HOLD_MS: Final = 1_000", "HOLD_MS: Final = 1_000_000"),
     ),
     # ---- reads ------------------------------------------------------------------------------------------
     _broker(
         "a linearizable read is answered without a word of the others",
         (
-            "broker/forwarding/confirming.py",
+            "broker/replica/leader_check.py",
             "        if self._context.node.voting.alone:",
             "        if True:",
         ),
@@ -170,14 +182,14 @@ MUTANTS = (
     _broker(
         "min_index is not waited for",
         (
-            "broker/node/replica.py",
+            "broker/replica/replica.py",
             "        if min_index <= self.applied_index:\n            go_on()\n",
             "        if True:\n            go_on()\n",
         ),
     ),
     _broker(
         "a listener hears again what it had heard at a node that was ahead",
-        ("broker/streams/events.py", "if batch.index < index or", "if batch.index < 0 or"),
+        ("broker/replica/events.py", "if batch.index < index or", "if batch.index < 0 or"),
     ),
     # ---- who leads --------------------------------------------------------------------------------------
     _broker(
@@ -277,7 +289,7 @@ MUTANTS = (
     # ---- time -------------------------------------------------------------------------------------------
     _broker(
         "log time follows the leader's own clock",
-        ("broker/leader/log_time.py", "statistics.median_low([0, *self._offsets_ms()])", "statistics.median_low([0])"),
+        ("broker/replica/log_time.py", "statistics.median_low([0, *self._offsets_ms()])", "statistics.median_low([0])"),
     ),
     _broker(
         "a jump of the own clock is taken for one of the members that are silent",
@@ -290,7 +302,7 @@ MUTANTS = (
     _broker(
         "to read log time moves it",
         (
-            "broker/leader/log_time.py",
+            "broker/replica/log_time.py",
             "        return int(max(self._wall_ms(), self._slow_ms()))\n",
             "        return self.next_ms()\n",
         ),
@@ -299,7 +311,7 @@ MUTANTS = (
     _broker(
         "the log is cut above the checkpoint",
         (
-            "broker/node/replica.py",
+            "broker/replica/replica.py",
             "        if self.applier.checkpoint():\n",
             "        if self.applier.applied_index % 4:\n            self._context.node.compact(self.applier.applied_index)\n"
             "            return\n"
@@ -309,23 +321,23 @@ MUTANTS = (
     _broker(
         "a node goes on with what it had read before a snapshot was installed",
         (
-            "broker/node/replica.py",
+            "broker/replica/replica.py",
             "        self.applier.begin_anew()\n",
             "        self.applier.applied_index = self._context.store.checkpointed_index\n",
         ),
     ),
     _broker(
         "a listener is not told of the gap that a snapshot leaves",
-        ("broker/node/replica.py", "        self.events.begin_anew(index)\n", ""),
+        ("broker/replica/replica.py", "        self.events.begin_anew(index)\n", ""),
     ),
     _broker(
         "who waits for an index that a snapshot has passed waits on",
-        ("broker/node/replica.py", "        self.waits.begin_anew(index)\n", ""),
+        ("broker/replica/replica.py", "        self.waits.begin_anew(index)\n", ""),
     ),
     _broker(
         "each node applies by its own clock",
         (
-            "broker/node/applier.py",
+            "broker/replica/applier.py",
             "            return self.machine.apply(entry.index, entry.data)\n        except StoreFull:",
             "            self.machine.time_ms += int(self._monotonic_s() * 1000) % 2 * 100\n"
             "            return self.machine.apply(entry.index, entry.data)\n        except StoreFull:",
@@ -335,7 +347,7 @@ MUTANTS = (
     _broker(
         "settings of queues are lost with a process, and with a snapshot",
         (
-            "machine/queues/queue_settings.py",
+            "statemachine/queues/queue_settings.py",
             "in stored(txn).items():\n            self._lay_out",
             "in ():\n            self._lay_out",
         ),
@@ -343,7 +355,7 @@ MUTANTS = (
     _broker(
         "now and then a paused queue is claimed from",
         (
-            "machine/attempts/claim.py",
+            "statemachine/attempts/claim.py",
             "for number in queues if free[number]]",
             "for number in queues if free[number] or entry.index % 5 == 0]",
         ),
@@ -351,19 +363,19 @@ MUTANTS = (
     _broker(
         "a full queue takes one more",
         (
-            "machine/tasks/submit.py",
+            "statemachine/tasks/submit.py",
             "    return sum(map(entry.counts.value, counted))\n",
             "    return sum(map(entry.counts.value, counted)) - 1\n",
         ),
     ),
     _broker(
         "who waits is not told that a queue is resumed",
-        ("machine/queues/queue_set.py", "            _wake(entry, number)\n", "            pass\n"),
+        ("statemachine/queues/update_settings.py", "            _wake(entry, number)\n", "            pass\n"),
     ),
     _broker(
         "what is told of a resumed queue is in the order of a node's life",
         (
-            "machine/queues/queue_set.py",
+            "statemachine/queues/update_settings.py",
             "in sorted(entry.ready.types_by_queue.get(number, ())):",
             "in entry.ready.types_by_queue.get(number, ()):",
         ),
@@ -371,46 +383,50 @@ MUTANTS = (
     # ---- what tasks remember -------------------------------------------------------------------------------
     _broker(
         "an attempt that is over goes on remembering",
-        ("machine/attempts/memory.py", "task.state is not State.RUNNING or task.fence != fence", "task.state in ENDS"),
-        ("machine/attempts/memory.py", "import ReportOutcome, State", "import ENDS, ReportOutcome, State"),
+        (
+            "statemachine/durable/step_log.py",
+            "task.state is not State.RUNNING or task.fence != fence",
+            "task.state in ENDS",
+        ),
+        ("statemachine/durable/step_log.py", "import ReportOutcome, State", "import ENDS, ReportOutcome, State"),
     ),
     _broker(
         "who remembers much gets the first page of it",
         (
-            "machine/attempts/memory.py",
+            "statemachine/durable/step_log.py",
             "return rows, keys.U32.pack(number), read_bytes",
             "return rows, None, read_bytes",
         ),
     ),
     _broker(
         "what a task remembers is left behind by a purge",
-        ("machine/tasks/retention.py", "    memory.forget(entry, task)\n", ""),
+        ("statemachine/tasks/retention.py", "    step_log.forget(entry, task)\n", ""),
     ),
     _broker(
         "attempts are counted anew with each thing that is remembered",
-        ("machine/attempts/memory.py", "    if further:\n", "    if True:\n"),
+        ("statemachine/durable/step_log.py", "    if further:\n", "    if True:\n"),
     ),
     _broker(
         "the first step is undone first",
-        ("machine/attempts/memory.py", "_PAGE_ROWS, is_back=True)", "_PAGE_ROWS)"),
+        ("statemachine/durable/step_log.py", "_PAGE_ROWS, is_back=True)", "_PAGE_ROWS)"),
     ),
     _broker(
         "what a task took over is undone for the one that it runs again, too",
-        ("machine/workflows/undo.py", "is_undone=True, heir=heir.id), 0)", "heir=heir.id), known.undo_ms)"),
+        ("statemachine/durable/undo.py", "is_undone=True, heir=heir.id), 0)", "heir=heir.id), known.undo_ms)"),
     ),
     _broker(
         "a task runs again before the old one is undone",
-        ("machine/tasks/run_again.py", "({last} if last is not None else set())", "set()"),
+        ("statemachine/durable/run_again.py", "({last} if last is not None else set())", "set()"),
     ),
     # ---- functions that wait, and promises ----------------------------------------------------------------
     _broker(
         "a function that begins to wait does not see what the same report ends",
-        ("machine/attempts/report.py", "not {FOLLOW, WAIT}.isdisjoint", "not {FOLLOW}.isdisjoint"),
+        ("statemachine/attempts/report.py", "not {FOLLOW, WAIT}.isdisjoint", "not {FOLLOW}.isdisjoint"),
     ),
     _broker(
         "a function waits for what has ended",
         (
-            "machine/workflows/awaiting.py",
+            "statemachine/durable/suspend.py",
             "        if state in ENDS:\n            is_over = True\n        else:\n",
             "        if True:\n",
         ),
@@ -418,24 +434,24 @@ MUTANTS = (
     _broker(
         "what a function has waited for wakes it out of its next wait",
         (
-            "machine/workflows/awaiting.py",
+            "statemachine/durable/suspend.py",
             "        txn.delete(Table.KEYS, keys.child(id, ENDED, last.place, task.id, ON_DONE))\n",
             "",
         ),
         (
-            "machine/workflows/dependencies.py",
+            "statemachine/workflows/dependencies.py",
             "if child is None or keys.PLACE.pack(child.ready_index, child.ready_ordinal) != place:",
             "if child is None:",
         ),
     ),
     _broker(
         "the time until which a function waits outlives its wait",
-        ("machine/tasks/moves.py", "if task.reason == Reason.ASLEEP and task.due:", "if False:"),
+        ("statemachine/tasks/transitions.py", "if task.reason == Reason.ASLEEP and task.due:", "if False:"),
     ),
     _broker(
         "a promise takes another answer",
         (
-            "machine/tasks/promises.py",
+            "statemachine/durable/promises.py",
             "    return None if is_same else Conflict(",
             "    return None if is_same or True else Conflict(",
         ),
@@ -443,20 +459,20 @@ MUTANTS = (
     # ---- limits of keys ------------------------------------------------------------------------------------
     _broker(
         "a key lets one more run than it says",
-        ("machine/limits/key_limits.py", "return self.running < self.slots", "return self.running <= self.slots"),
+        ("statemachine/limits/key_limits.py", "return self.running < self.slots", "return self.running <= self.slots"),
     ),
     _broker(
         "a slot is lost with the lease that had it",
-        ("machine/limits/key_limits.py", "        _use(entry, _limit(entry, own.slots), -1)\n", "        pass\n"),
+        ("statemachine/limits/key_limits.py", "        _use(entry, _limit(entry, own.slots), -1)\n", "        pass\n"),
     ),
     _broker(
         "who has the same order key starts at once",
-        ("machine/limits/key_limits.py", "        if not is_first:\n", "        if False:\n"),
+        ("statemachine/limits/key_limits.py", "        if not is_first:\n", "        if False:\n"),
     ),
     _broker(
         "the next one with an order key is not told that it is its turn",
         (
-            "machine/limits/key_limits.py",
+            "statemachine/limits/key_limits.py",
             "    next_ = first_in_order(entry.txn, own.order)\n    if next_ is None:",
             "    next_ = None\n    if next_ is None:",
         ),
@@ -464,7 +480,7 @@ MUTANTS = (
     _broker(
         "a rate counts every second start",
         (
-            "machine/limits/key_limits.py",
+            "statemachine/limits/key_limits.py",
             "rate.taken(limit.moment_ns, entry.time_ms, count)",
             "rate.taken(limit.moment_ns, entry.time_ms, count * (entry.index % 2))",
         ),
@@ -472,7 +488,7 @@ MUTANTS = (
     _broker(
         "a rate that opens by itself wakes nobody",
         (
-            "machine/limits/key_limits.py",
+            "statemachine/limits/key_limits.py",
             "            _set_timer(entry, limit, rate.opens_ms(limit.moment_ns))\n",
             "            pass\n",
         ),
@@ -501,7 +517,7 @@ MUTANTS = (
             "peer_is_there():\n            self._stop(peer)\n",
             "peer_is_there():\n            pass\n",
         ),
-        ("raft/transport/redial.py", "        self.due_ms = min(self.due_ms, now_ms)\n", ""),
+        ("raft/transport/reconnect.py", "        self.due_ms = min(self.due_ms, now_ms)\n", ""),
     ),
     _broker(
         "a connection with a directory that was replaced goes on",
@@ -512,17 +528,17 @@ MUTANTS = (
     _broker(
         "a node whose disk was lost votes again under its old name",
         (
-            "raft/identity.py",
+            "raft/membership/bootstrap.py",
             "        elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:\n",
             "        elif False:\n",
         ),
         (
-            "raft/voting.py",
+            "raft/membership/changes.py",
             "        if known is None or known.incarnation == incarnation or index > committed_index:\n",
             "        if True:\n",
         ),
         (
-            "raft/voting.py",
+            "raft/membership/changes.py",
             "return is_one and (known is None or known.incarnation == incarnation)",
             "return is_one",
         ),

@@ -30,7 +30,7 @@ def broken(_scale: Scale) -> Iterator[Line]:
 @pytest.fixture(autouse=True)
 def scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "SCENARIOS", {"F": fast, "L": later, "broken": broken})
-    monkeypatch.setattr(run.facts, "gather", partial(host_info.gather, syncs=3, busy_seconds=0.01))
+    monkeypatch.setattr(host_info, "gather", partial(host_info.gather, syncs=3, busy_seconds=0.01))
 
 
 def test_text_has_every_line(capsys: pytest.CaptureFixture[str]) -> None:
