@@ -16,32 +16,48 @@ from tq import _compat
 if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.as_completed import as_completed
+    from tq.app.crons import CronOptions
     from tq.app.durable.sleep import sleep
     from tq.app.durable.step import step
     from tq.app.handle import TaskHandle
+    from tq.app.options import Options, TaskOptions
+    from tq.app.promise import Promise, PromiseOptions
     from tq.app.serialization.codecs import Codec, JsonCodec
     from tq.app.task import AsyncTask, BoundTask, Task
     from tq.app.workflows.handles import GroupHandle, WorkflowHandle
     from tq.app.workflows.workflow import Group, Workflow, group
     from tq.client.async_client import AsyncClient, AsyncEvents, AsyncSession
+    from tq.client.celery_tasks import CeleryTask
+    from tq.client.filters import EventFilters, Filters
     from tq.client.middleware import ClientMiddleware
     from tq.client.models import (
         Attempt,
         Beat,
         CancelRequest,
         Changed,
+        DryRun,
         Explanation,
+        FailureGroup,
         Grant,
+        Heard,
+        History,
         Job,
         Page,
+        Progress,
         QueueInfo,
+        QueuePause,
+        QueueSettings,
+        RunTimes,
         Submitted,
         TaskEvent,
         TaskInfo,
         WorkerInfo,
     )
+    from tq.client.operations.api_keys import Change, KeyInfo, Visitor
     from tq.client.operations.groups import GroupInfo, GroupSpec
     from tq.client.operations.schedules import CronInfo, CronSpec
+    from tq.client.operations.steps import StepInfo, StepPage
+    from tq.client.operations.streams import Part, StreamPage
     from tq.client.specs import After, Debounce, Priority, Retry, TaskSpec, Unique
     from tq.client.sync_client import Client, Events, Session
     from tq.errors import (
@@ -75,7 +91,10 @@ if TYPE_CHECKING:
         WaitTimeout,
     )
     from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped
+    from tq.worker.attempts.inputs import Parent
+    from tq.worker.attempts.own_group import OwnGroup
     from tq.worker.context import Context, current
+    from tq.worker.handlers import Handlers
     from tq.worker.middleware import Middleware, Outcome
     from tq.worker.resource_marker import resource
 
@@ -93,6 +112,8 @@ __all__ = [
     "BoundTask",
     "BrokerUnavailable",
     "CancelRequest",
+    "CeleryTask",
+    "Change",
     "Changed",
     "Client",
     "ClientMiddleware",
@@ -100,44 +121,66 @@ __all__ = [
     "Conflict",
     "Context",
     "CronInfo",
+    "CronOptions",
     "CronSpec",
     "Debounce",
     "DiskFull",
+    "DryRun",
+    "EventFilters",
     "Events",
     "Explanation",
+    "FailureGroup",
     "Fatal",
+    "Filters",
     "Grant",
     "Group",
     "GroupHandle",
     "GroupInfo",
     "GroupSpec",
+    "Handlers",
+    "Heard",
+    "History",
     "InvalidRequest",
     "InvalidState",
     "Job",
     "JsonCodec",
+    "KeyInfo",
     "Middleware",
     "NotDone",
     "NotFound",
     "NotInHandler",
     "NotLeader",
+    "Options",
     "Outcome",
+    "OwnGroup",
     "Page",
+    "Parent",
+    "Part",
     "PayloadTooLarge",
     "PermissionDenied",
     "Priority",
+    "Progress",
+    "Promise",
+    "PromiseOptions",
     "ProtocolError",
     "QueueFull",
     "QueueInfo",
+    "QueuePause",
+    "QueueSettings",
     "RateLimited",
     "RemoteError",
     "ResourceFailed",
     "Retry",
     "RetryAfter",
+    "RunTimes",
     "Session",
     "SessionLost",
     "Snooze",
     "StaleFence",
+    "StepInfo",
+    "StepPage",
     "Stopped",
+    "StreamPage",
     "Submitted",
     "Task",
     "TaskCancelled",
@@ -146,12 +189,14 @@ __all__ = [
     "TaskFailed",
     "TaskHandle",
     "TaskInfo",
+    "TaskOptions",
     "TaskSkipped",
     "TaskSpec",
     "TqError",
     "Unauthenticated",
     "Unique",
     "Unsupported",
+    "Visitor",
     "WaitTimeout",
     "WorkerInfo",
     "Workflow",
@@ -166,70 +211,51 @@ __all__ = [
 
 _HOMES = {
     "tq.app.app": ("App",),
-    "tq.app.serialization.codecs": (
-        "Codec",
-        "JsonCodec",
-    ),
     "tq.app.as_completed": ("as_completed",),
-    "tq.app.handle": ("TaskHandle",),
+    "tq.app.crons": ("CronOptions",),
     "tq.app.durable.sleep": ("sleep",),
     "tq.app.durable.step": ("step",),
-    "tq.app.task": (
-        "AsyncTask",
-        "BoundTask",
-        "Task",
-    ),
-    "tq.app.workflows.workflow": (
-        "Group",
-        "Workflow",
-        "group",
-    ),
-    "tq.app.workflows.handles": (
-        "GroupHandle",
-        "WorkflowHandle",
-    ),
-    "tq.client.async_client": (
-        "AsyncClient",
-        "AsyncEvents",
-        "AsyncSession",
-    ),
-    "tq.client.sync_client": (
-        "Client",
-        "Events",
-        "Session",
-    ),
-    "tq.client.operations.schedules": (
-        "CronInfo",
-        "CronSpec",
-    ),
-    "tq.client.operations.groups": (
-        "GroupInfo",
-        "GroupSpec",
-    ),
+    "tq.app.handle": ("TaskHandle",),
+    "tq.app.options": ("Options", "TaskOptions"),
+    "tq.app.promise": ("Promise", "PromiseOptions"),
+    "tq.app.serialization.codecs": ("Codec", "JsonCodec"),
+    "tq.app.task": ("AsyncTask", "BoundTask", "Task"),
+    "tq.app.workflows.handles": ("GroupHandle", "WorkflowHandle"),
+    "tq.app.workflows.workflow": ("Group", "Workflow", "group"),
+    "tq.client.async_client": ("AsyncClient", "AsyncEvents", "AsyncSession"),
+    "tq.client.celery_tasks": ("CeleryTask",),
+    "tq.client.filters": ("EventFilters", "Filters"),
     "tq.client.middleware": ("ClientMiddleware",),
     "tq.client.models": (
         "Attempt",
         "Beat",
         "CancelRequest",
         "Changed",
+        "DryRun",
         "Explanation",
+        "FailureGroup",
         "Grant",
+        "Heard",
+        "History",
         "Job",
         "Page",
+        "Progress",
         "QueueInfo",
+        "QueuePause",
+        "QueueSettings",
+        "RunTimes",
         "Submitted",
         "TaskEvent",
         "TaskInfo",
         "WorkerInfo",
     ),
-    "tq.client.specs": (
-        "After",
-        "Debounce",
-        "Priority",
-        "Retry",
-        "TaskSpec",
-        "Unique",
-    ),
+    "tq.client.operations.api_keys": ("Change", "KeyInfo", "Visitor"),
+    "tq.client.operations.groups": ("GroupInfo", "GroupSpec"),
+    "tq.client.operations.schedules": ("CronInfo", "CronSpec"),
+    "tq.client.operations.steps": ("StepInfo", "StepPage"),
+    "tq.client.operations.streams": ("Part", "StreamPage"),
+    "tq.client.specs": ("After", "Debounce", "Priority", "Retry", "TaskSpec", "Unique"),
+    "tq.client.sync_client": ("Client", "Events", "Session"),
     "tq.errors": (
         "Backpressure",
         "BatchRefused",
@@ -260,21 +286,13 @@ _HOMES = {
         "Unsupported",
         "WaitTimeout",
     ),
-    "tq.verdicts": (
-        "Fatal",
-        "RetryAfter",
-        "Snooze",
-        "Stopped",
-    ),
+    "tq.verdicts": ("Fatal", "RetryAfter", "Snooze", "Stopped"),
+    "tq.worker.attempts.inputs": ("Parent",),
+    "tq.worker.attempts.own_group": ("OwnGroup",),
+    "tq.worker.context": ("Context", "current"),
+    "tq.worker.handlers": ("Handlers",),
+    "tq.worker.middleware": ("Middleware", "Outcome"),
     "tq.worker.resource_marker": ("resource",),
-    "tq.worker.context": (
-        "Context",
-        "current",
-    ),
-    "tq.worker.middleware": (
-        "Middleware",
-        "Outcome",
-    ),
 }
 _HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -21,6 +21,11 @@ def test_every_public_name_has_one_entry() -> None:
     assert len(ENTRIES) == len(set(ENTRIES))
 
 
+def test_no_entry_names_an_internal_module() -> None:
+    nested = [entry for entry in ENTRIES if entry.count(".") > 1]
+    assert [entry for entry in nested if not entry.startswith(("tq.testing.", "tq.contrib."))] == []
+
+
 def test_every_entry_has_a_docstring() -> None:
     assert [entry for entry in ENTRIES if not resolve_name(entry).__doc__] == []
 
