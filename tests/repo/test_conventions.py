@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo.test_layers import read
+from tests.repo.test_layers import parse
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ["tq", "tests", "docs", "cluster", "deploy", ".ci"]
@@ -36,7 +36,7 @@ REAL_THREADS = [
 
 
 def breaches_of(path: str, text: str) -> Iterator[str]:
-    for line, name in read(path, text).uses:
+    for line, name in parse(path, text).uses:
         if name.startswith(("unittest.mock", "mock.", "pytest_mock")):
             yield f"{path}:{line}: {name}: play it with a fake"
         if name == "time.sleep" and not any(fnmatch(path, pattern) for pattern in REAL_TIME + REAL_THREADS):

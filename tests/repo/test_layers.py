@@ -1,25 +1,24 @@
-"""The borders of the house: who imports whom, and who may touch the world.
-``python -m tests.repo.test_layers`` reports sizes.
+"""Architecture rules: which packages may import which, and which modules may perform I/O.
 
-Theory. A file is read as a tree (``ast``), never imported. Of each we take what it *uses*: the modules of ours that it
-imports, and every dotted name of another module, as far as it is written (``os.environ``, ``time.monotonic``,
-``trio``). What stands under TYPE_CHECKING counts too: to know a type is to know the module.
+Each file is parsed, never imported. The rules look at the tq modules that it imports, and at every dotted name that it
+uses from other libraries (``os.environ``, ``time.monotonic``). Imports under ``TYPE_CHECKING`` count too.
 
-- ROOMS says which rooms a room may import; ROOMS_NARROW, through which doors only.
-- PURE names what any file may use: it gives the same answer for the same arguments, always and everywhere.
-- Everything else is a door to the world, and DOORS says which rooms have it. So a new dependency cannot come in by the
-  window, and files may be added, split and moved within a room without a word here.
-- CORE may use no door at all, and is held to more: it decides the same on every node.
+- ``LAYERS`` orders the packages and lists what each may import. ``ENTRY_POINTS`` narrows some of those imports.
+- ``BROKER_LAYERS`` orders the broker's subpackages.
+- ``PURE`` lists the library names that any module may use. All other names need an entry in ``ALLOWED_IO``.
+- The modules in ``CORE`` may use only pure names, and must behave identically on every node.
 
-Rejected: a list of what is banned (what nobody thought of is allowed); regular expressions (blind to ``as``, and they
-find comments); ruff alone (it bans calls, but knows no rooms).
+The rules are allowlists, because a list of banned names permits whatever nobody thought of. Regular expressions would
+miss ``import ... as`` and match comments. Ruff can ban names, but cannot express layers.
+
+``python -m tests.repo.test_layers`` prints the largest files and functions.
 """
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
 from functools import cache
@@ -31,183 +30,90 @@ import pytest
 ROOT = Path(__file__).parents[2]
 FILES = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "tq").rglob("*.py"))
 
-# ---- who imports whom --------------------------------------------------------------------------------
+# ---- Imports within tq -------------------------------------------------------------------------------
 
-LEAVES = {"errors", "leaks", "limits", "words"}
-BYTES = LEAVES | {"cbor", "documents", "rates", "spec", "task_options"}
+BASE = {"limits", "util", "errors", "model"}
 
-ROOMS: dict[str, set[str]] = {
-    "leaks": set(),
-    "errors": {"leaks"},
+LAYERS: dict[str, set[str]] = {
     "limits": set(),
-    "words": set(),
-    "cursors": set(),
-    "uploads": {"limits"},
-    "loops": set(),
-    "moved": set(),
-    "times": set(),
-    "world": set(),
-    "revision": set(),
-    "version": set(),
     "verdicts": set(),
-    "metrics": set(),
-    "near": set(),
-    "command_line": set(),
-    "nodes": {"command_line", "limits", "times", "words"},
-    "problems": {"command_line", "nodes", "times"},
-    "cbor": {"limits"},
-    "auth": {"errors", "world"},
-    "rates": {"errors", "limits"},
-    "task_options": {"limits"},
-    "steps": {"cbor"},
-    "documents": {"limits", "task_options", "words"},
-    "spec": LEAVES | {"cbor", "rates", "task_options"},
-    "cron": LEAVES,
-    "config": LEAVES | {"command_line", "saved"},
-    "replacing": set(),
-    "saved": {"limits"},
-    "log_lines": {"command_line"},
-    "logs": {"command_line", "errors", "leaks", "log_lines"},
-    "user_logging": {"command_line", "leaks", "log_lines", "logs"},
-    "protocol": LEAVES | {"cbor"},
-    "store": LEAVES | {"world"},
-    "machine": BYTES | {"auth", "cursors", "store"},
-    "dial": LEAVES | {"auth", "protocol", "saved", "world"},
-    "raft": LEAVES | {"cbor", "world", "protocol"},
-    "client": BYTES | {"steps", "auth", "cursors", "times", "cron", "dial", "loops", "world", "protocol", "verdicts"},
-    "worker": BYTES
-    | {"steps", "dial", "loops", "world", "protocol", "verdicts", "logs", "revision", "user_logging", "version"}
-    | {"command_line", "log_lines"},
-    "app": LEAVES | {"client", "dial", "loops", "spec", "steps", "verdicts", "worker", "world"},
-    "samples": {"worker", "verdicts"},
-    "broker": BYTES
-    | {
-        "auth",
-        "cron",
-        "uploads",
-        "world",
-        "protocol",
-        "store",
-        "machine",
-        "raft",
-        "config",
-        "logs",
-        "metrics",
-        "problems",
-        "revision",
-        "saved",
-        "version",
-    },
-    "cli": LEAVES
-    | {
-        "auth",
-        "times",
-        "nodes",
-        "problems",
-        "near",
-        "cron",
-        "protocol",
-        "client",
-        "command_line",
-        "config",
-        "replacing",
-        "revision",
-        "saved",
-        "documents",
-        "task_options",
-        "version",
-        "world",
-        "broker",
-        "worker",
-        "bench",
-        "dev",
-        "logs",
-        "sim",
-        "web",
-        "contrib",
-    },
-    "web": LEAVES
-    | {
-        "auth",
-        "command_line",
-        "times",
-        "nodes",
-        "problems",
-        "near",
-        "client",
-        "dial",
-        "protocol",
-        "saved",
-        "spec",
-        "documents",
-        "task_options",
-        "uploads",
-        "version",
-        "world",
-    },
-    "dev": LEAVES,
-    "sim": BYTES
-    | {"auth", "world", "protocol", "store", "machine", "raft", "broker", "client", "worker", "config", "verdicts"},
-    "testing": BYTES
-    | {
-        "world",
-        "config",
-        "logs",
-        "verdicts",
-        "protocol",
-        "store",
-        "machine",
-        "broker",
-        "client",
-        "worker",
-        "sim",
-        "steps",
-    },
-    "bench": BYTES | {"auth", "world", "protocol", "store", "machine", "client", "worker", "version", "tq"},
-    "contrib": LEAVES
-    | {
-        "log_lines",
-        "user_logging",
-        "app",
-        "client",
-        "cron",
-        "loops",
-        "worker",
-        "verdicts",
-        "version",
-        "protocol",
-        "spec",
-        "dial",
-        "times",
-        "world",
-        "logs",
-    },
-    "tq": {"app", "client", "errors", "moved", "verdicts", "worker"},
-}
-"""Room -> rooms it may import, besides itself. A file right under tq/ is a room; ``tq`` is tq/__init__.py."""
+    "version": set(),
+    "revision": set(),
+    "_compat": set(),
+    "system": set(),
+    "util": {"limits"},
+    "errors": {"util"},
+    "config": {"limits", "util", "errors"},
+    "model": {"limits", "errors"},
+    "auth": {"system", "errors"},
+    "observability": BASE,
+    "protocol": BASE,
+    "net": BASE | {"system", "auth", "protocol"},
+    "store": BASE | {"system"},
+    "raft": BASE | {"system", "protocol"},
+    "statemachine": BASE | {"auth", "store"},
+    "broker": BASE | {"version", "revision", "system", "config", "auth", "observability", "protocol", "store", "raft", "statemachine"},
+    "client": BASE | {"verdicts", "system", "auth", "protocol", "net"},
+    "worker": BASE | {"verdicts", "version", "revision", "system", "observability", "protocol", "net"},
+    "app": BASE | {"verdicts", "_compat", "system", "net", "client", "worker"},
+    "tq": {"verdicts", "_compat", "errors", "client", "worker", "app"},
+    "contrib": BASE | {"verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
+    "web": BASE | {"version", "system", "auth", "observability", "protocol", "net", "client"},
+    "sim": BASE | {"verdicts", "system", "config", "auth", "protocol", "store", "raft", "statemachine", "broker", "client", "worker"},
+    "testing": BASE | {"verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},
+    "bench": BASE | {"version", "system", "auth", "protocol", "store", "statemachine", "client", "worker", "tq"},
+    "devserver": BASE,
+    "samples": {"verdicts", "worker"},
+    "cli": BASE | {"version", "revision", "system", "config", "auth", "observability", "protocol", "broker", "client", "worker", "contrib", "web", "sim", "bench", "devserver"},
+}  # fmt: skip
+"""The packages from the lowest to the highest, each with the lower packages that it may import.
 
-ROOMS_NARROW: dict[tuple[str, str], set[str]] = {
-    ("machine", "auth"): {"tq.auth.permissions"},
-    ("machine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # what is stored, never how
+A module directly in tq/ counts as a package, and "tq" stands for tq/__init__.py.
+"""
+
+BROKER_LAYERS = ["core", "replica", "authn", "cluster", "leader", "authz", "stats", "handlers", "server", "offline"]
+"""A subpackage of the broker may import only the subpackages before it."""
+
+ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
+"""Packages whose modules and subpackages never import each other in a cycle, not even inside functions."""
+
+ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
+    ("errors", "util"): {"tq.util.redact"},
+    ("protocol", "util"): {"tq.util.redact"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.enums"},
+    ("store", "util"): {"tq.util.redact"},
+    ("store", "model"): {"tq.model.enums"},
+    ("raft", "util"): {"tq.util.redact"},
+    ("raft", "model"): {"tq.model.cbor", "tq.model.enums"},
     ("raft", "protocol"): {"tq.protocol.frames"},
-    ("cli", "protocol"): {"tq.protocol.addresses"},
+    ("statemachine", "util"): {"tq.util.redact"},
+    # tq.model.cron is missing on purpose: nodes may have different time zone data.
+    ("statemachine", "model"): {
+        "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
+        "tq.model.task_options", "tq.model.task_spec",
+    },
+    ("statemachine", "auth"): {"tq.auth.permissions"},
+    ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
     ("contrib", "protocol"): {"tq.protocol.outcomes"},
-    ("contrib", "user_logging"): {"tq.observability.log_bridge.failure_guard"},
-    ("contrib", "dial"): {"tq.net.connect"},
-    ("cli", "broker"): {"tq.broker.run", "tq.broker.server.addresses", "tq.broker.offline"},
-    ("cli", "dev"): {"tq.devserver.run"},
-    ("cli", "web"): {"tq.web.server"},
+    ("contrib", "net"): {"tq.net.connect"},
+    ("contrib", "observability"): {
+        "tq.observability.log_bridge.failure_guard", "tq.observability.log_format", "tq.observability.log_setup",
+    },
     ("web", "protocol"): {"tq.protocol.outcomes", "tq.protocol.messages"},
-    ("web", "dial"): {"tq.net.options"},
-    ("cli", "contrib"): {"tq.contrib.outbox"},
-    ("cli", "sim"): {"tq.sim.verify"},
-    ("cli", "worker"): {"tq.worker.run"},
-    ("samples", "worker"): {"tq.worker.handlers", "tq.worker.context"},  # as users' modules
+    ("web", "net"): {"tq.net.options"},
     ("bench", "worker"): {"tq.worker.handlers", "tq.worker.context"},
-}
-"""(room, imported room) -> the only modules of it, or folders."""
+    ("samples", "worker"): {"tq.worker.handlers", "tq.worker.context"},
+    ("cli", "protocol"): {"tq.protocol.addresses"},
+    ("cli", "broker"): {"tq.broker.run", "tq.broker.doctor", "tq.broker.server.addresses", "tq.broker.offline"},
+    ("cli", "worker"): {"tq.worker.run"},
+    ("cli", "contrib"): {"tq.contrib.outbox"},
+    ("cli", "web"): {"tq.web.server"},
+    ("cli", "sim"): {"tq.sim.verify"},
+    ("cli", "devserver"): {"tq.devserver.run"},
+}  # fmt: skip
+"""For a package and a package that it imports: the only modules or subpackages that it may import from there."""
 
-# ---- what anybody may use ------------------------------------------------------------------------------
+# ---- Use of other libraries --------------------------------------------------------------------------
 
 PURE = {
     "__future__", "abc", "array", "base64", "binascii", "bisect", "collections", "contextlib", "copy", "dataclasses", "decimal", "difflib", "enum",
@@ -216,26 +122,24 @@ PURE = {
     "uuid.UUID",
     "attrs", "cattrs", "crc32c", "sortedcontainers",
 }  # fmt: skip
-"""Names, or beginnings of dotted names."""
+"""Names, or prefixes of dotted names, whose results depend only on their arguments."""
 
-# ---- who does I/O ----------------------------------------------------------------------------------------
-
-DOORS: dict[str, set[str]] = {
-    "world": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os", "fcntl"},  # clocks, randomness and disks of all others
+ALLOWED_IO: dict[str, set[str]] = {
+    "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os", "fcntl"},
     "revision": {"pathlib", "subprocess", "threading"},
     "version": {"importlib.metadata"},
-    "loops": {"sys"},
-    "moved": {"importlib", "sys", "warnings"},
-    "times": {"datetime"},
-    "dial": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
+    "util.event_loop": {"sys"},
+    "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
+    "util.time_format": {"datetime"},
+    "net": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
     "config": {"pathlib", "os"},
-    "replacing": {"builtins.open", "fcntl", "os", "shutil", "stat", "sys", "tempfile"},
-    "saved": {"builtins.open", "os"},
-    "logs": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
-    "log_lines": {"logging", "structlog", "sys", "traceback"},
-    "user_logging": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
-    "cbor": {"cbor2"},
-    "cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},  # zones of the package tzdata, never of the machine
+    "util.atomic_write": {"builtins.open", "fcntl", "os", "shutil", "stat", "sys", "tempfile"},
+    "util.user_files": {"builtins.open", "os"},
+    "observability.log_setup": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
+    "observability.log_format": {"logging", "structlog", "sys", "traceback"},
+    "observability.log_bridge": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
+    "model.cbor": {"cbor2"},
+    "model.cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},
     "auth": {"bcrypt"},
     "store": {"lmdb", "os", "fcntl", "threading"},
     "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
@@ -253,8 +157,8 @@ DOORS: dict[str, set[str]] = {
         "codecs", "cryptography", "datetime", "importlib.import_module", "os", "pathlib", "rich", "shutil", "socket", "subprocess", "sys", "textwrap", "threading", "typer", "warnings", "yaml",
     },
     "web": {"anyio", "google.protobuf", "grpc", "grpc_health", "grpc_reflection", "jinja2", "markupsafe", "os", "pathlib", "socket", "ssl", "starlette", "structlog.get_logger", "urllib.parse", "uvicorn", "zlib"},
-    "dev": {"atexit", "os", "pathlib", "shutil", "signal", "socket", "subprocess", "sys", "tempfile", "threading", "trio"},
-    "sim": {"random.Random"},  # seeded: plays the world's
+    "devserver": {"atexit", "os", "pathlib", "shutil", "signal", "socket", "subprocess", "sys", "tempfile", "threading", "trio"},
+    "sim": {"random.Random"},
     "testing": {
         "anyio", "asyncio", "datetime", "importlib", "pytest", "queue", "random.Random", "selectors", "threading", "trio",
     },
@@ -264,142 +168,162 @@ DOORS: dict[str, set[str]] = {
     },
     "tq": {"importlib.import_module", "sys"},
 }  # fmt: skip
-"""Room -> names, or beginnings of dotted names, that it may use besides those of PURE."""
+"""The names or prefixes beyond ``PURE`` that a package or module may use."""
 
-FREE = {"bench"}
-"""Rooms that measure the real world by real clocks."""
+UNRESTRICTED = {"bench"}
+"""Packages that may use any library, because they measure real processes with real clocks."""
 
-NEVER_ELSEWHERE = {"os.urandom": "use world.Random", "time": "use world.Clock"}
-"""Also where the rest of ``os`` may be used."""
+ONLY_IN_SYSTEM = {"os.urandom": "use tq.system.Random", "time": "use tq.system.Clock"}
+"""Names that only tq/system.py may use, even where the rest of ``os`` is allowed."""
 
-NEVER = {
-    "random.random": "use world.Random",
-    "multiprocessing": "tq/worker/executors/processes.py says why",
-    "pickle": "runs whatever the bytes say",
-    "marshal": "as pickle",
-    "shelve": "as pickle",
-    "secrets": "use world.Random",
-    "builtins.eval": "no",
-    "builtins.exec": "no",
-    "builtins.__import__": "write an import",
-    "tests": "the product does not know its tests",
-    "cluster": "tools round the product use it, never the other way",
+BANNED = {
+    "random.random": "use tq.system.Random",
+    "multiprocessing": "see tq/worker/executors/processes.py",
+    "pickle": "it executes code while decoding",
+    "marshal": "it is unsafe on untrusted data",
+    "shelve": "it uses pickle",
+    "secrets": "use tq.system.Random",
+    "builtins.eval": "it executes arbitrary code",
+    "builtins.exec": "it executes arbitrary code",
+    "builtins.__import__": "use an import statement",
+    "tests": "tq must not depend on its tests",
+    "cluster": "tq must not depend on its development tools",
 }
-"""No file at all; why, or what instead."""
+"""Names that no module may use, with the reason or the alternative."""
 
 CORE = [
-    "tq/auth/api_keys.py", "tq/auth/permissions.py", "tq/util/redact.py", "tq/errors.py", "tq/limits.py", "tq/model/enums.py", "tq/model/cbor.py", "tq/model/task_spec.py", "tq/model/task_options.py", "tq/model/admin_options.py", "tq/model/step_record.py", "tq/verdicts.py",
-    "tq/statemachine/*", "tq/protocol/*",
+    "tq/errors.py", "tq/limits.py", "tq/verdicts.py", "tq/util/redact.py", "tq/auth/api_keys.py", "tq/auth/permissions.py",
+    "tq/model/admin_options.py", "tq/model/cbor.py", "tq/model/cursors.py", "tq/model/enums.py", "tq/model/rates.py",
+    "tq/model/step_record.py", "tq/model/task_options.py", "tq/model/task_spec.py",
+    "tq/protocol/*", "tq/statemachine/*",
     "tq/store/keys.py", "tq/store/tables.py", "tq/store/txn.py", "tq/store/store.py", "tq/store/digest.py", "tq/store/memory.py",
-    "tq/raft/node.py", "tq/raft/commit_queue.py", "tq/raft/candidate.py", "tq/raft/log/journal.py", "tq/raft/log/records.py", "tq/raft/log/recovery.py",
-    "tq/raft/log/segments.py", "tq/raft/log/term_store.py", "tq/raft/membership/bootstrap.py", "tq/raft/membership/other_clusters.py", "tq/raft/membership/removal_marker.py", "tq/raft/transport/handshake.py",
-    "tq/raft/transport/frames.py", "tq/raft/transport/send_queue.py", "tq/raft/transport/peer_connection.py", "tq/raft/transport/peer_table.py",
-    "tq/broker/authz/*", "tq/broker/replica/*", "tq/broker/cluster/*", "tq/broker/handlers/*", "tq/broker/leader/*", "tq/broker/replica/*",
-    "tq/broker/stats/*", "tq/broker/replica/*", "tq/broker/core/requester.py", "tq/broker/core/connection.py", "tq/broker/core/context.py", "tq/broker/cluster_member.py", "tq/broker/bootstrap_responder.py",
-    "tq/broker/core/framing.py", "tq/broker/stats/prometheus.py",
-    "tq/client/core.py", "tq/client/effects.py", "tq/client/operations/base.py", "tq/client/operations/submits.py", "tq/client/operations/tasks.py",
-    "tq/client/middleware.py", "tq/client/decode.py", "tq/client/models.py",
-    "tq/worker/core.py", "tq/worker/session/schedules.py", "tq/worker/attempts/prefetch.py", "tq/worker/attempts/tracker.py", "tq/worker/attempts/attempt.py", "tq/worker/session/retransmit.py", "tq/worker/attempts/outcomes.py", "tq/worker/executors/pipe_protocol.py",
+    "tq/raft/node.py", "tq/raft/commit_queue.py", "tq/raft/candidate.py",
+    "tq/raft/log/journal.py", "tq/raft/log/records.py", "tq/raft/log/recovery.py", "tq/raft/log/segments.py", "tq/raft/log/term_store.py",
+    "tq/raft/membership/bootstrap.py", "tq/raft/membership/other_clusters.py", "tq/raft/membership/removal_marker.py",
+    "tq/raft/transport/frames.py", "tq/raft/transport/handshake.py", "tq/raft/transport/peer_connection.py",
+    "tq/raft/transport/peer_table.py", "tq/raft/transport/send_queue.py",
+    "tq/broker/core/*", "tq/broker/replica/*", "tq/broker/authn/*", "tq/broker/cluster/*", "tq/broker/leader/*",
+    "tq/broker/authz/*", "tq/broker/stats/*", "tq/broker/handlers/*", "tq/broker/cluster_member.py", "tq/broker/bootstrap_responder.py",
+    "tq/client/core.py", "tq/client/decode.py", "tq/client/effects.py", "tq/client/middleware.py", "tq/client/models.py",
+    "tq/client/operations/base.py", "tq/client/operations/submits.py", "tq/client/operations/tasks.py",
+    "tq/worker/core.py", "tq/worker/attempts/attempt.py", "tq/worker/attempts/outcomes.py", "tq/worker/attempts/prefetch.py",
+    "tq/worker/attempts/tracker.py", "tq/worker/executors/pipe_protocol.py", "tq/worker/session/retransmit.py", "tq/worker/session/schedules.py",
 ]  # fmt: skip
-"""Deterministic: what comes out is decided by what goes in. No door, no coroutine, no order that differs by process."""
+"""The deterministic core: no I/O, no coroutines, and no iteration order that differs between processes."""
 
-CORE_DOORS = {"cbor2": ["tq/model/cbor.py"]}
-"""Libraries without a will of their own."""
+NOT_CORE = ["tq/broker/core/background.py", "tq/broker/authn/admin_key_file.py"]
+"""Modules that match a pattern in ``CORE`` but perform I/O."""
 
-USERS_CODE = {"worker", "app", "user_logging", "log_lines"}
-"""Rooms where everything may be caught, because it may be raised: by handlers and all else that is users' code."""
+CORE_LIBRARIES = {"cbor2": ["tq/model/cbor.py"]}
+"""Deterministic libraries, with the core files that may use them."""
 
-BEHIND_THE_WALL = [
-    "tq/raft/pysyncobj_adapter.py",
-    "tq/sim/disk.py",
-    "tq/testing/trio_order.py",
-    "tq/contrib/django/async_transactions.py",
-    "tq/contrib/celery_transport/parent_checks.py",
+MAY_CATCH_EVERYTHING = [
+    "tq/worker/*",
+    "tq/app/*",
+    "tq/observability/log_bridge/*",
+    "tq/observability/log_format.py",
+    "tq/contrib/outbox/relay.py",
 ]
-"""Where private names of others are used: of PySyncObj, checked at import; of a second disk of the same class; a
-switch of trio that tools for tests use; asgiref, which has no public way to find the thread that is waiting in
-``async_to_sync``; Celery, which has no public hook for its check of a result's parents."""
+"""Modules that call users' code, which may raise any exception."""
 
-NAMED_TUPLES = {"_replace", "_asdict", "_fields", "_make"}
+MAY_USE_PRIVATE_NAMES = [
+    "tq/raft/pysyncobj_adapter.py",  # PySyncObj's internals, which the adapter checks at import
+    "tq/sim/disk.py",  # another disk of the same class
+    "tq/testing/trio_order.py",  # trio's switch for deterministic scheduling
+    "tq/contrib/django/async_transactions.py",  # asgiref has no public way to find the thread in async_to_sync
+    "tq/contrib/celery_transport/parent_checks.py",  # Celery has no public hook for its check of a result's parents
+]
 
-BROAD = {"Exception", "BaseException"}
+NAMED_TUPLE_MEMBERS = {"_replace", "_asdict", "_fields", "_make"}
+BROAD_EXCEPTIONS = {"Exception", "BaseException"}
+IMPURE_BUILTINS = {"open", "print", "input", "eval", "exec", "__import__", "breakpoint"}
 
 
-# ---- reading a file ------------------------------------------------------------------------------------
+# ---- Parsing -----------------------------------------------------------------------------------------
 
 
 @dataclass
 class Source:
-    """One file of tq, as far as the rules ask. Lists are of (line, name)."""
+    """A parsed file.
+
+    Attributes:
+        imports: The line and name of each tq module that the file imports.
+        uses: The line and dotted name of each builtin or library name that the file uses.
+    """
 
     path: str
     tree: ast.Module
-    imports: list[tuple[int, str]] = field(default_factory=list)  # modules of ours
-    uses: list[tuple[int, str]] = field(default_factory=list)  # names of other modules and of builtins
+    imports: list[tuple[int, str]] = field(default_factory=list)
+    uses: list[tuple[int, str]] = field(default_factory=list)
 
     @property
-    def room(self) -> str:
-        return room_of(module_of(self.path))
+    def module(self) -> str:
+        return module_of(self.path)
+
+    @property
+    def package(self) -> str:
+        return package_of(self.module)
 
 
 def module_of(path: str) -> str:
-    """tq/a/b.py -> tq.a.b, tq/a/__init__.py -> tq.a"""
     return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
-def room_of(module: str) -> str:
+def package_of(module: str) -> str:
     if module == "tq.__main__":
-        return "cli"  # another way in
+        return "cli"
     return module.split(".")[1] if "." in module else "tq"
+
+
+def subpackage_of(module: str) -> str:
+    """Return the third component of a dotted module name, or "" if it has none."""
+    return "".join(module.split(".")[2:3])
 
 
 MODULES = {module_of(path) for path in FILES}
 
 
-def read(path: str, text: str) -> Source:
+def parse(path: str, text: str) -> Source:
     source = Source(path, ast.parse(text, path))
-    names: dict[str, str] = {}  # as written here -> as it is called
+    names: dict[str, str] = {}  # local name -> dotted name
     for node in ast.walk(source.tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 names[alias.asname or alias.name.split(".")[0]] = (
                     alias.name if alias.asname else alias.name.split(".")[0]
                 )
-                _take(source, node.lineno, alias.name, "")
+                _add_import(source, node.lineno, alias.name, "")
         elif isinstance(node, ast.ImportFrom):
             module = node.module or ""
             if node.level:
-                above = module_of(path).split(".")[: -node.level]
-                module = ".".join([*above, module]).rstrip(".")
+                parents = module_of(path).split(".")[: -node.level]
+                module = ".".join([*parents, module]).rstrip(".")
             for alias in node.names:
                 names[alias.asname or alias.name] = f"{module}.{alias.name}"
-                _take(source, node.lineno, module, alias.name)
+                _add_import(source, node.lineno, module, alias.name)
     for node in ast.walk(source.tree):
-        dotted = _dotted(node)
+        dotted = _split_dotted(node)
         if dotted is not None and dotted[0] in names:
             source.uses.append((node.lineno, ".".join([names[dotted[0]], *dotted[1:]])))
-        elif isinstance(node, ast.Name) and node.id in BUILTINS and node.id not in names:
+        elif isinstance(node, ast.Name) and node.id in IMPURE_BUILTINS and node.id not in names:
             source.uses.append((node.lineno, f"builtins.{node.id}"))
     source.uses = [(line, name) for line, name in source.uses if name.split(".")[0] != "tq"]
     return source
 
 
-BUILTINS = {"open", "print", "input", "eval", "exec", "__import__", "breakpoint"}
-
-
-def _take(source: Source, line: int, module: str, name: str) -> None:
-    """``from module import name``, or ``import module`` with an empty name."""
+def _add_import(source: Source, line: int, module: str, name: str) -> None:
+    """Record ``from module import name``, or ``import module`` if ``name`` is empty."""
     full = f"{module}.{name}" if name else module
     if module.split(".")[0] != "tq":
-        # ``import os`` alone is no use; ``from os import open`` is one, and ``import pysyncobj.syncobj`` runs it.
+        # A plain `import os` uses nothing yet, unlike `from os import open` or `import pysyncobj.syncobj`.
         if name or "." in module:
             source.uses.append((line, full))
     else:
         source.imports.append((line, full if full in MODULES else module))
 
 
-def _dotted(node: ast.AST) -> list[str] | None:
-    """``a.b.c`` as its names; None for what is not such a chain."""
+def _split_dotted(node: ast.AST) -> list[str] | None:
+    """Split ``a.b.c`` into its names. Return None for any other expression."""
     chain: list[str] = []
     while isinstance(node, ast.Attribute):
         chain.append(node.attr)
@@ -409,120 +333,145 @@ def _dotted(node: ast.AST) -> list[str] | None:
     return [node.id, *reversed(chain)]
 
 
-def loaded_with(source: Source) -> set[str]:
-    """Modules of ours that are imported when this one is: not those that a function imports, or a type checker."""
+def eager_imports(source: Source) -> set[str]:
+    """Return the tq modules that load with this one, ignoring imports in functions and under ``TYPE_CHECKING``."""
     lines = set()
-    left: list[ast.AST] = [source.tree]
-    while left:
-        node = left.pop()
+    pending: list[ast.AST] = [source.tree]
+    while pending:
+        node = pending.pop()
         if isinstance(node, (ast.Import, ast.ImportFrom)):
             lines.add(node.lineno)
         elif isinstance(node, ast.If) and _last_name(node.test) == "TYPE_CHECKING":
-            left += node.orelse
+            pending += node.orelse
         elif not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-            left += ast.iter_child_nodes(node)
+            pending += ast.iter_child_nodes(node)
     return {module for line, module in source.imports if line in lines}
 
 
 @cache
 def sources() -> list[Source]:
-    return [read(path, (ROOT / path).read_text(encoding="utf-8")) for path in FILES]
+    return [parse(path, (ROOT / path).read_text(encoding="utf-8")) for path in FILES]
 
 
-# ---- the rules -----------------------------------------------------------------------------------------
+# ---- Rules -------------------------------------------------------------------------------------------
 
 
-def borders(source: Source) -> Iterator[str]:
-    room = source.room
-    if room not in ROOMS:
-        yield f"{source.path}: a new room: say in ROOMS what it may import"
+def check_layers(source: Source) -> Iterator[str]:
+    package = source.package
+    if package not in LAYERS:
+        yield f"{source.path}: add the new package to LAYERS"
         return
     for line, module in source.imports:
-        other = room_of(module)
-        if other == room:
+        other = package_of(module)
+        if other == package:
             continue
-        if other not in ROOMS[room]:
-            yield f"{source.path}:{line}: {room} must not import {module}"
-        elif not any(_under(module, door) for door in ROOMS_NARROW.get((room, other), {module})):
-            doors = ", ".join(sorted(ROOMS_NARROW[room, other]))
-            yield f"{source.path}:{line}: {room} must not import {module}; of {other} it has {doors}"
+        if other not in LAYERS[package]:
+            yield f"{source.path}:{line}: {package} must not import {module}"
+        elif not _is_under_any(module, ENTRY_POINTS.get((package, other), {module})):
+            allowed = ", ".join(sorted(ENTRY_POINTS[package, other]))
+            yield f"{source.path}:{line}: {package} must not import {module}; from {other} it may import {allowed}"
 
 
-def doors(source: Source) -> Iterator[str]:
-    for line, name in source.uses:
-        for banned, instead in NEVER.items():
-            if _under(name, banned):
-                yield f"{source.path}:{line}: {name} is banned: {instead}"
-        if source.room in FREE or any(_under(name, pure) for pure in PURE):
-            continue
-        if source.room != "world":
-            for banned, instead in NEVER_ELSEWHERE.items():
-                if _under(name, banned):
-                    yield f"{source.path}:{line}: {name} is a door: {instead}"
-        if not any(_under(name, door) for door in DOORS.get(source.room, ())):
-            yield f"{source.path}:{line}: {name} is a door to the world; which rooms may use it stands in DOORS"
-
-
-def core(source: Source) -> Iterator[str]:
-    if not _matches(source.path, CORE):
+def check_broker_layers(source: Source) -> Iterator[str]:
+    if source.package != "broker" or source.path.count("/") < 3:
         return
+    layer = subpackage_of(source.module)
+    if layer not in BROKER_LAYERS:
+        yield f"{source.path}: add the new subpackage to BROKER_LAYERS"
+        return
+    higher = [f"tq.broker.{name}" for name in BROKER_LAYERS[BROKER_LAYERS.index(layer) + 1 :]]
+    for line, module in source.imports:
+        if _is_under_any(module, higher):
+            yield f"{source.path}:{line}: broker.{layer} must not import {module}, which is in a higher layer"
+
+
+def check_io(source: Source) -> Iterator[str]:
+    allowed = {name for owner, names in ALLOWED_IO.items() if _is_owner(owner, source) for name in names}
     for line, name in source.uses:
-        if any(_under(name, pure) for pure in PURE):
+        for banned, reason in BANNED.items():
+            if _is_under(name, banned):
+                yield f"{source.path}:{line}: {name} is banned: {reason}"
+        if source.package in UNRESTRICTED or _is_under_any(name, PURE):
             continue
-        if not any(_under(name, door) and source.path in files for door, files in CORE_DOORS.items()):
+        if source.package != "system":
+            for restricted, alternative in ONLY_IN_SYSTEM.items():
+                if _is_under(name, restricted):
+                    yield f"{source.path}:{line}: {name} is not allowed here: {alternative}"
+        if not _is_under_any(name, allowed):
+            yield f"{source.path}:{line}: {name} is not allowed here; see ALLOWED_IO"
+
+
+def check_determinism(source: Source) -> Iterator[str]:
+    if not _matches(source.path, CORE) or source.path in NOT_CORE:
+        return
+    libraries = [library for library, files in CORE_LIBRARIES.items() if source.path in files]
+    for line, name in source.uses:
+        if not _is_under_any(name, [*PURE, *libraries]):
             yield f"{source.path}:{line}: {name} in the deterministic core"
     for node in ast.walk(source.tree):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "hash":
-            yield f"{source.path}:{node.lineno}: hash() of text differs from process to process"
+            yield f"{source.path}:{node.lineno}: hash() of a string differs between processes"
         if isinstance(node, (ast.For, ast.comprehension)) and _is_set(node.iter):
-            yield f"{source.path}:{node.iter.lineno}: a set has no order to go by; sorted() gives it one"
-
-
-def coroutines(source: Source) -> Iterator[str]:
-    if not _matches(source.path, CORE):
-        return
-    for node in ast.walk(source.tree):
+            yield f"{source.path}:{node.iter.lineno}: a set has no stable order; use sorted()"
         if isinstance(node, (ast.AsyncFunctionDef, ast.Await, ast.AsyncFor, ast.AsyncWith)):
-            yield f"{source.path}:{node.lineno}: async stands in the shells only"
-            return
+            yield f"{source.path}:{node.lineno}: async code belongs in a driver"
 
 
-def handlers(source: Source) -> Iterator[str]:
-    """Broad ``except``, and ``contextlib.suppress`` of the same."""
+def check_broad_except(source: Source) -> Iterator[str]:
     for node in ast.walk(source.tree):
         if isinstance(node, ast.ExceptHandler) and _is_broad(node.type):
-            raises = isinstance(node.body[-1], ast.Raise) and node.body[-1].exc is None
-            if not raises and source.room not in USERS_CODE and source.path != "tq/contrib/outbox/relay.py":
-                yield f"{source.path}:{node.lineno}: a broad except swallows bugs; name the error, or raise again"
+            reraises = isinstance(node.body[-1], ast.Raise) and node.body[-1].exc is None
+            if not reraises and not _matches(source.path, MAY_CATCH_EVERYTHING):
+                yield f"{source.path}:{node.lineno}: a broad except swallows bugs; name the exception or re-raise it"
         if isinstance(node, ast.Call) and _last_name(node.func) == "suppress" and any(map(_is_broad, node.args)):
-            yield f"{source.path}:{node.lineno}: suppress of everything swallows bugs"
+            yield f"{source.path}:{node.lineno}: a broad suppress() swallows bugs"
 
 
-def state(source: Source) -> Iterator[str]:
+def check_global_state(source: Source) -> Iterator[str]:
     for node in ast.walk(source.tree):
         if isinstance(node, ast.Global):
-            yield f"{source.path}:{node.lineno}: state of a module: {', '.join(node.names)}; give it to an object"
+            yield f"{source.path}:{node.lineno}: global variable {', '.join(node.names)}; keep the state in an object"
 
 
-def privates(source: Source) -> Iterator[str]:
-    """``other._name``: what another object keeps to itself. ``x._y`` of a module
-    that a door leads to is that door's."""
-    if source.path in BEHIND_THE_WALL:
+def check_private_access(source: Source) -> Iterator[str]:
+    """Reject ``other._name``, except for names of library modules, such as ``os._exit``."""
+    if source.path in MAY_USE_PRIVATE_NAMES:
         return
     modules = {name.split(".")[0] for _, name in source.uses}
     for node in ast.walk(source.tree):
-        if not isinstance(node, ast.Attribute) or not re.match(r"_[a-z]", node.attr) or node.attr in NAMED_TUPLES:
+        if (
+            not isinstance(node, ast.Attribute)
+            or not re.match(r"_[a-z]", node.attr)
+            or node.attr in NAMED_TUPLE_MEMBERS
+        ):
             continue
         owner = node.value.id if isinstance(node.value, ast.Name) else ast.unparse(node.value)
         if owner not in {"self", "cls", "super()"} | modules:
             yield f"{source.path}:{node.lineno}: {ast.unparse(node)} is private to its object"
 
 
-RULES = (borders, doors, core, coroutines, handlers, state, privates)
+RULES = (
+    check_layers,
+    check_broker_layers,
+    check_io,
+    check_determinism,
+    check_broad_except,
+    check_global_state,
+    check_private_access,
+)
 
 
-def _under(name: str, beginning: str) -> bool:
-    return name == beginning or name.startswith(beginning + ".")
+def _is_owner(owner: str, source: Source) -> bool:
+    """Return whether a key of ``ALLOWED_IO`` applies to the file."""
+    return owner == source.package or _is_under(source.module, f"tq.{owner}")
+
+
+def _is_under(name: str, prefix: str) -> bool:
+    return name == prefix or name.startswith(prefix + ".")
+
+
+def _is_under_any(name: str, prefixes: Iterable[str]) -> bool:
+    return any(_is_under(name, prefix) for prefix in prefixes)
 
 
 def _matches(path: str, patterns: list[str]) -> bool:
@@ -533,7 +482,7 @@ def _is_broad(node: ast.expr | None) -> bool:
     if node is None:
         return True
     kinds = node.elts if isinstance(node, ast.Tuple) else [node]
-    return any(_last_name(kind) in BROAD for kind in kinds)
+    return any(_last_name(kind) in BROAD_EXCEPTIONS for kind in kinds)
 
 
 def _last_name(node: ast.expr) -> str:
@@ -546,23 +495,33 @@ def _is_set(node: ast.expr) -> bool:
     return isinstance(node, (ast.Set, ast.SetComp))
 
 
-# ---- the tests -----------------------------------------------------------------------------------------
+# ---- Tests -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_the_house_keeps(rule: Callable[[Source], Iterator[str]]) -> None:
-    breaches = [breach for source in sources() for breach in rule(source)]
-    assert not breaches, "\n" + "\n".join(breaches)
+def test_source_follows_rule(rule: Callable[[Source], Iterator[str]]) -> None:
+    violations = [violation for source in sources() for violation in rule(source)]
+    assert not violations, "\n" + "\n".join(violations)
 
 
-def test_rooms_form_no_circle() -> None:
-    order = tuple(TopologicalSorter(ROOMS).static_order())
-    assert set(order) == set(ROOMS)
-    assert set(DOORS) | USERS_CODE | FREE <= set(ROOMS)
+def test_packages_may_import_only_lower_layers() -> None:
+    order = list(LAYERS)
+    for index, package in enumerate(order):
+        assert LAYERS[package] <= set(order[:index]), package
 
 
-def test_modules_form_no_circle_when_they_load() -> None:
-    TopologicalSorter({module_of(source.path): loaded_with(source) for source in sources()}).prepare()
+@pytest.mark.parametrize("package", ACYCLIC_PACKAGES)
+def test_subpackages_have_no_import_cycle(package: str) -> None:
+    sorter: TopologicalSorter[str] = TopologicalSorter()
+    for source in sources():
+        if source.package == package and (own := subpackage_of(source.module)):
+            imported = {subpackage_of(module) for _, module in source.imports if package_of(module) == package}
+            sorter.add(own, *imported - {own})
+    sorter.prepare()
+
+
+def test_modules_have_no_cycle_at_import_time() -> None:
+    TopologicalSorter({source.module: eager_imports(source) for source in sources()}).prepare()
 
 
 @pytest.mark.parametrize(
@@ -571,44 +530,49 @@ def test_modules_form_no_circle_when_they_load() -> None:
         ("from tq.statemachine import apply\nimport tq.broker.run", {"tq.statemachine.apply", "tq.broker.run"}),
         ("class A:\n    from tq import limits", {"tq.limits"}),
         ("def f():\n    from tq import limits", set()),
-        (
-            "if TYPE_CHECKING:\n    from tq import limits\nelse:\n    from tq.model import enums as words",
-            {"tq.model.enums"},
-        ),
+        ("if TYPE_CHECKING:\n    from tq import limits\nelse:\n    from tq import errors", {"tq.errors"}),
     ],
 )
-def test_what_loads_with_a_module(text: str, modules: set[str]) -> None:
-    assert loaded_with(read("tq/broker/x.py", text)) == modules
+def test_eager_imports(text: str, modules: set[str]) -> None:
+    assert eager_imports(parse("tq/broker/x.py", text)) == modules
 
 
-def test_each_room_stands_in_the_page() -> None:
+def test_architecture_page_lists_the_packages_in_order() -> None:
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
-    table = page.split("\n## Packages\n")[1].split("\n## ")[0]
-    shown = set(re.findall(r"`tq/(\w+)(?:\.py|/)`", "\n".join(row.split(" | ")[0] for row in table.splitlines())))
-    assert shown == set(ROOMS) - {"tq"}
-    assert {room_of(module_of(path)) for path in FILES} == set(ROOMS)
+    section = page.split("\n## Packages\n")[1].split("\n## ")[0]
+    first_column = "\n".join(row.split(" | ")[0] for row in section.splitlines() if row.startswith("|"))
+    assert re.findall(r"`tq/(\w+)(?:\.py|/)`", first_column) == [package for package in LAYERS if package != "tq"]
+    assert re.findall(r"`tq/broker/(\w+)/`", first_column) == BROKER_LAYERS
 
 
-def test_the_core_is_there() -> None:
-    """A pattern that matches nothing protects nothing."""
-    for pattern in CORE:
+def test_rules_name_only_existing_code() -> None:
+    """An entry that matches no file protects nothing."""
+    assert {source.package for source in sources()} == set(LAYERS)
+    for pattern in CORE + NOT_CORE + MAY_CATCH_EVERYTHING + MAY_USE_PRIVATE_NAMES:
         assert any(fnmatch(path, pattern) for path in FILES), pattern
+    for owner in ALLOWED_IO:
+        assert any(_is_owner(owner, source) for source in sources()), owner
+    assert set().union(*ENTRY_POINTS.values()) <= MODULES
 
 
 @pytest.mark.parametrize(
-    ("path", "text", "told"),
+    ("path", "text", "message"),
     [
-        # borders
-        ("tq/statemachine/x.py", "from tq.raft.node import Node", "machine must not import tq.raft.node"),
-        ("tq/statemachine/x.py", "from tq import system as world", "machine must not import tq.system"),
-        ("tq/statemachine/x.py", "import tq.broker.run as r", "machine must not import tq.broker.run"),
-        ("tq/statemachine/x.py", "from tq.store.lmdb_store import LmdbStore", "of store it has tq.store.keys"),
-        ("tq/statemachine/x.py", "def f():\n    from tq.store import store", "machine must not import tq.store.store"),
-        ("tq/statemachine/x.py", "from ..client import core", "machine must not import tq.client.core"),
+        # Layers
+        ("tq/statemachine/x.py", "from tq.raft.node import Node", "statemachine must not import tq.raft.node"),
+        ("tq/statemachine/x.py", "from tq import system", "statemachine must not import tq.system"),
+        ("tq/statemachine/x.py", "import tq.broker.run as r", "statemachine must not import tq.broker.run"),
+        ("tq/statemachine/x.py", "from tq.store.lmdb_store import LmdbStore", "from store it may import tq.store.keys"),
+        (
+            "tq/statemachine/x.py",
+            "def f():\n    from tq.store import store",
+            "statemachine must not import tq.store.store",
+        ),
+        ("tq/statemachine/x.py", "from ..client import core", "statemachine must not import tq.client.core"),
         (
             "tq/statemachine/x.py",
             "if TYPE_CHECKING:\n    from tq.sim.disk import SimDisk",
-            "machine must not import tq.sim.disk",
+            "statemachine must not import tq.sim.disk",
         ),
         ("tq/broker/x.py", "from tq.client.core import Core", "broker must not import tq.client.core"),
         ("tq/broker/x.py", "from tq import Client", "broker must not import tq"),
@@ -617,47 +581,50 @@ def test_the_core_is_there() -> None:
             "from tq.statemachine.tasks.task import Task",
             "client must not import tq.statemachine.tasks.task",
         ),
-        ("tq/raft/x.py", "from tq.protocol import messages", "of protocol it has tq.protocol.frames"),
+        ("tq/raft/x.py", "from tq.protocol import messages", "from protocol it may import tq.protocol.frames"),
         (
             "tq/cli/x.py",
             "from tq.broker.broker import Broker",
-            "of broker it has tq.broker.server.addresses, tq.broker.offline",
+            "from broker it may import tq.broker.doctor",
         ),
         ("tq/errors.py", "from tq import limits", "errors must not import tq.limits"),
-        ("tq/attic/x.py", "", "a new room"),
-        # doors
-        ("tq/statemachine/x.py", "import time\ntime.time()", "time.time is a door"),
-        ("tq/broker/x.py", "import time as t\nt.monotonic()", "time.monotonic is a door"),
-        ("tq/broker/x.py", "from time import monotonic", "time.monotonic is a door"),
-        ("tq/system.py", "from time import sleep", "time.sleep is a door"),
-        ("tq/broker/x.py", "import datetime\ndatetime.datetime.now()", "datetime.datetime.now is a door"),
-        ("tq/raft/x.py", "import random\nrandom.randrange(5)", "random.randrange is a door"),
-        ("tq/raft/x.py", "import os\nx = os.urandom", "os.urandom is a door"),
-        ("tq/raft/x.py", "import uuid\nuuid.uuid4()", "uuid.uuid4 is a door"),
-        ("tq/app/x.py", "import socket\nsocket.socket()", "socket.socket is a door"),
-        ("tq/raft/x.py", "open('f')", "builtins.open is a door"),
-        ("tq/raft/x.py", "f = open", "builtins.open is a door"),
-        ("tq/raft/x.py", "from pathlib import Path", "pathlib.Path is a door"),
-        ("tq/statemachine/x.py", "print('here')", "builtins.print is a door"),
-        ("tq/broker/x.py", "import pysyncobj.syncobj", "pysyncobj.syncobj is a door"),
-        ("tq/broker/x.py", "import lmdb\nlmdb.open('f')", "lmdb.open is a door"),
+        ("tq/attic/x.py", "", "add the new package"),
+        ("tq/statemachine/x.py", "from tq.model import cron", "statemachine must not import tq.model.cron"),
+        ("tq/broker/core/x.py", "from tq.broker.leader import proposer", "in a higher layer"),
+        ("tq/broker/attic/x.py", "", "add the new subpackage"),
+        # I/O
+        ("tq/util/suggest.py", "import os\nos.listdir()", "os.listdir is not allowed"),
+        ("tq/statemachine/x.py", "import time\ntime.time()", "time.time is not allowed"),
+        ("tq/broker/x.py", "import time as t\nt.monotonic()", "time.monotonic is not allowed"),
+        ("tq/broker/x.py", "from time import monotonic", "time.monotonic is not allowed"),
+        ("tq/system.py", "from time import sleep", "time.sleep is not allowed"),
+        ("tq/broker/x.py", "import datetime\ndatetime.datetime.now()", "datetime.datetime.now is not allowed"),
+        ("tq/raft/x.py", "import random\nrandom.randrange(5)", "random.randrange is not allowed"),
+        ("tq/raft/x.py", "import os\nx = os.urandom", "os.urandom is not allowed"),
+        ("tq/raft/x.py", "import uuid\nuuid.uuid4()", "uuid.uuid4 is not allowed"),
+        ("tq/app/x.py", "import socket\nsocket.socket()", "socket.socket is not allowed"),
+        ("tq/raft/x.py", "open('f')", "builtins.open is not allowed"),
+        ("tq/raft/x.py", "f = open", "builtins.open is not allowed"),
+        ("tq/raft/x.py", "from pathlib import Path", "pathlib.Path is not allowed"),
+        ("tq/statemachine/x.py", "print('here')", "builtins.print is not allowed"),
+        ("tq/broker/x.py", "import pysyncobj.syncobj", "pysyncobj.syncobj is not allowed"),
+        ("tq/broker/x.py", "import lmdb\nlmdb.open('f')", "lmdb.open is not allowed"),
         ("tq/broker/handlers/dispatch.py", "import trio\ntrio.sleep", "trio.sleep in the deterministic core"),
         ("tq/client/x.py", "import pickle\npickle.loads(b'')", "pickle.loads is banned"),
-        ("tq/cli/x.py", "import time\ntime.sleep(1)", "time.sleep is a door"),
+        ("tq/cli/x.py", "import time\ntime.sleep(1)", "time.sleep is not allowed"),
         (
             "tq/sim/x.py",
             "from tests.unit.statemachine.driver import Driver",
             "tests.unit.statemachine.driver.Driver is banned",
         ),
-        ("tq/store/x.py", "import requests\nrequests.get('x')", "requests.get is a door"),
-        # core
+        ("tq/store/x.py", "import requests\nrequests.get('x')", "requests.get is not allowed"),
+        # Determinism
         ("tq/statemachine/x.py", "import threading\nthreading.Lock()", "threading.Lock in the deterministic core"),
-        ("tq/protocol/x.py", "hash('x')", "hash() of text differs"),
-        ("tq/statemachine/x.py", "for x in {1, 2}: pass", "a set has no order"),
-        ("tq/statemachine/x.py", "[x for x in set(y)]", "a set has no order"),
-        # coroutines
-        ("tq/broker/handlers/dispatch.py", "async def f(): pass", "async stands in the shells only"),
-        # handlers
+        ("tq/protocol/x.py", "hash('x')", "hash() of a string differs"),
+        ("tq/statemachine/x.py", "for x in {1, 2}: pass", "a set has no stable order"),
+        ("tq/statemachine/x.py", "[x for x in set(y)]", "a set has no stable order"),
+        ("tq/broker/handlers/dispatch.py", "async def f(): pass", "async code belongs in a driver"),
+        # Broad exception handlers
         ("tq/broker/x.py", "try: f()\nexcept: pass", "a broad except swallows bugs"),
         ("tq/broker/x.py", "try: f()\nexcept Exception as e: g(e)", "a broad except swallows bugs"),
         ("tq/broker/x.py", "try: f()\nexcept (ValueError, BaseException): pass", "a broad except swallows bugs"),
@@ -671,18 +638,18 @@ def test_the_core_is_there() -> None:
             "try: f()\nexcept BaseException as e: raise ValueError from e",
             "a broad except swallows bugs",
         ),
-        ("tq/broker/x.py", "import contextlib\nwith contextlib.suppress(Exception): f()", "suppress of everything"),
-        # privates
+        ("tq/broker/x.py", "import contextlib\nwith contextlib.suppress(Exception): f()", "a broad suppress()"),
+        # Private access
         ("tq/broker/x.py", "node._guard.tick()", "node._guard is private"),
         ("tq/broker/x.py", "self.node._guard", "self.node._guard is private"),
-        # state
-        ("tq/broker/x.py", "def f():\n    global n\n    n = 1", "state of a module: n"),
+        # Global state
+        ("tq/broker/x.py", "def f():\n    global n\n    n = 1", "global variable n"),
     ],
 )
-def test_each_rule_is_seen_to_fail(path: str, text: str, told: str) -> None:
-    source = read(path, text)
-    breaches = [breach for rule in RULES for breach in rule(source)]
-    assert any(told in breach for breach in breaches), breaches
+def test_violation_is_reported(path: str, text: str, message: str) -> None:
+    source = parse(path, text)
+    violations = [violation for rule in RULES for violation in rule(source)]
+    assert any(message in violation for violation in violations), violations
 
 
 @pytest.mark.parametrize(
@@ -690,7 +657,7 @@ def test_each_rule_is_seen_to_fail(path: str, text: str, told: str) -> None:
     [
         (
             "tq/statemachine/x.py",
-            "from tq.store.txn import Txn\nfrom tq import limits; from tq.model import cbor\nfrom tq.statemachine import task",
+            "from tq.store.txn import Txn\nfrom tq import limits\nfrom tq.model import cbor",
         ),
         ("tq/statemachine/x.py", "import struct, hashlib\nfrom collections.abc import Mapping\nstruct.pack('B', 1)"),
         ("tq/statemachine/x.py", "for x in sorted({1, 2}): pass"),
@@ -703,12 +670,12 @@ def test_each_rule_is_seen_to_fail(path: str, text: str, told: str) -> None:
         ("tq/statemachine/x.py", "self._x; cls._y; spec._replace(a=1); x.__class__"),
     ],
 )
-def test_what_is_right_is_let_pass(path: str, text: str) -> None:
-    source = read(path, text)
-    assert [breach for rule in RULES for breach in rule(source)] == []
+def test_valid_code_passes(path: str, text: str) -> None:
+    source = parse(path, text)
+    assert [violation for rule in RULES for violation in rule(source)] == []
 
 
-# ---- the report ----------------------------------------------------------------------------------------
+# ---- Size report -------------------------------------------------------------------------------------
 
 
 def largest_files(count: int = 5) -> list[tuple[int, str]]:
@@ -717,22 +684,24 @@ def largest_files(count: int = 5) -> list[tuple[int, str]]:
 
 
 def largest_functions(count: int = 5) -> list[tuple[int, str]]:
-    found = []
+    functions = []
     for source in sources():
         for node in ast.walk(source.tree):
             if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-                found.append(
+                functions.append(
                     ((node.end_lineno or node.lineno) - node.lineno + 1, f"{source.path}:{node.lineno} {node.name}")
                 )
-    return sorted(found, reverse=True)[:count]
+    return sorted(functions, reverse=True)[:count]
 
 
-def doors_unused() -> list[str]:
+def unused_io_permissions() -> list[str]:
     return [
-        f"{room}: {door}"
-        for room, names in DOORS.items()
-        for door in sorted(names)
-        if not any(s.room == room and any(_under(name, door) for _, name in s.uses) for s in sources())
+        f"{owner}: {prefix}"
+        for owner, prefixes in ALLOWED_IO.items()
+        for prefix in sorted(prefixes)
+        if not any(
+            _is_under(name, prefix) for source in sources() if _is_owner(owner, source) for _, name in source.uses
+        )
     ]
 
 
@@ -743,7 +712,7 @@ def report() -> str:
 
 
 def test_sizes_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
-    """Not a rule: a look. When one of them grows, ask which second idea moved in."""
+    """Print the sizes without enforcing a limit. A growing file may have gained a second responsibility."""
     text = report()
     assert text.count("\n") == 11
     with capsys.disabled():
@@ -752,4 +721,4 @@ def test_sizes_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
 
 if __name__ == "__main__":
     print(report())
-    print("doors that nobody uses:", *(doors_unused() or ["none"]), sep="\n  ")
+    print("unused entries in ALLOWED_IO:", *(unused_io_permissions() or ["none"]), sep="\n  ")
