@@ -23,7 +23,6 @@ PERMANENT: Final = (
     "tq.client.key_verbs",
     "tq.client.step_verbs",
     "tq.client.streams",
-    "tq.words",
     # Installed entry points name modules of this package, and a stale entry point breaks `import celery`.
     "tq.contrib.under_celery",
     # Step records, task errors and pickles contain the paths of classes in these modules.
@@ -31,6 +30,7 @@ PERMANENT: Final = (
     "tq.app.steps.call",
     "tq.client.cron_verbs",
     "tq.client.group_verbs",
+    "tq.client.tasks",
     "tq.worker.steps.writing",
 )
 """Old modules and packages that can be imported without a deprecation warning."""
@@ -46,6 +46,13 @@ def old_paths() -> dict[str, str]:
 def current_path(path: str) -> str:
     """Translate a module path that any release may have stored."""
     return old_paths().get(path, path) if path.startswith("tq.") else path
+
+
+def stored_path(path: str) -> str:
+    """Return the module path to write into step records, which workers of release 0.3.0 may have to read."""
+    if not path.startswith("tq."):
+        return path
+    return next((old for old in PERMANENT if old_paths()[old] == path), path)
 
 
 def is_permanent(path: str) -> bool:

@@ -110,7 +110,7 @@ def look_at_configuration() -> None:
 
 def look_at_http() -> None:
     try:
-        openapi = import_module("tq.web.openapi")
+        openapi = import_module("tq.web.openapi")  # Since 0.4.0, this path is an alias.
     except ImportError:
         return
     document = openapi.document()

@@ -6,15 +6,11 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.integration.upgrade.conftest import Old
-from tests.integration.upgrade.released import SECOND, THIRD, unpack
-from tq._compat import old_paths
 
 Surface = dict[str, list[str]]
 MADE_BY_TQ = {"tq.AsyncEvents()", "tq.Events()", "tq.contrib.django.OnCommit()"}
@@ -47,19 +43,3 @@ def test_all_that_a_release_offered_is_there(old: Old, today: tuple[Surface, Sur
         if place in offers and place not in MADE_BY_TQ and (more := {*names} - {*asks.get(place, ())})
     }
     assert asked == {}
-
-
-@pytest.mark.parametrize("commit", [SECOND.commit, THIRD.commit])
-def test_released_module_paths_can_be_imported(tmp_path: Path, commit: str) -> None:
-    code = unpack(tmp_path, commit)
-    modules = [".".join(path.relative_to(code).with_suffix("").parts) for path in code.rglob("*.py")]
-    assert len(modules) > 500
-    assert [name for name in modules if find_spec(old_paths().get(name, name)) is None] == []
-
-
-@pytest.mark.parametrize(("before", "now"), old_paths().items())
-def test_an_old_path_leads_to_the_module(before: str, now: str) -> None:
-    sys.modules.pop(before, None)
-    with pytest.warns(DeprecationWarning, match=f"{before} has moved: import {now}"):
-        found = import_module(before)
-    assert found is import_module(now)

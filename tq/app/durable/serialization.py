@@ -11,7 +11,7 @@ import sys
 from operator import attrgetter
 from typing import Any, Final
 
-from tq._compat import current_path
+from tq._compat import current_path, stored_path
 from tq.app.serialization.codecs import Codec
 from tq.errors import InvalidRequest, RemoteError
 from tq.model.step_record import Step
@@ -56,7 +56,7 @@ def class_of(name: str) -> Any:
 
 
 def _name_of(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+    return f"{stored_path(kind.__module__)}:{kind.__qualname__}"
 
 
 # ---- errors ----------------------------------------------------------------------------------------------
