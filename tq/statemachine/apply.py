@@ -167,7 +167,7 @@ class Machine:
 
     def apply(self, index: int, data: bytes) -> Applied:
         """Apply one entry, made by ``encode_entry``."""
-        assert index > self.index, f"entry {index} is not above {self.index}"
+        assert index > self.index, f"log entry {index} is out of order: entry {self.index} was already applied"
         format_, time_ms, arrays = cbor.loads_entry(data)
         check_format(format_, index)
         if format_ > self._format:
@@ -226,7 +226,7 @@ def _audited(entry: Entry, command: c.Audited) -> object:
     if isinstance(wanted, TqError):
         return wanted
     if wanted.__class__ not in audit.AUDITED:
-        return Unsupported("this command is not audited")
+        return Unsupported(f"{wanted.__class__.__name__} commands cannot be recorded in the audit log")
     answer = _HANDLERS[wanted.__class__](entry, wanted)
     if not isinstance(answer, (InvalidRequest, Unsupported)):  # else it makes no sense, and did nothing
         what, facts = audit.described(wanted)

@@ -171,13 +171,13 @@ _OPERATIONS: Final = limits.ENTRY_OPERATIONS_MAX
 
 Flag = Annotated[bool, is_flag, "must be a boolean"]
 
-Number = Annotated[int, is_number, "must be a whole number from 0"]
-MaybeNumber = Annotated[int | None, maybe(is_number), "must be a whole number from 0"]
-MaybeTime = Annotated[int | None, maybe(is_number), "must be a time in ms"]
+Number = Annotated[int, is_number, "must be a non-negative integer"]
+MaybeNumber = Annotated[int | None, maybe(is_number), "must be a non-negative integer"]
+MaybeTime = Annotated[int | None, maybe(is_number), "must be a timestamp in milliseconds"]
 DurationMs = Annotated[int, is_duration, f"must be 0 to {limits.DURATION_MS_MAX} ms"]
 LifeMs = Annotated[int | None, maybe(whole(1, limits.DURATION_MS_MAX)), f"must be 1 to {limits.DURATION_MS_MAX} ms"]
-Draw = Annotated[int, whole(0, (1 << 32) - 1), "must be 32 bits of chance"]
-Limit = Annotated[int | None, maybe(whole(1)), "must be a whole number from 1"]
+Draw = Annotated[int, whole(0, (1 << 32) - 1), "must be an unsigned 32-bit integer"]
+Limit = Annotated[int | None, maybe(whole(1)), "must be a positive integer"]
 Slice = Annotated[int, whole(1, _OPERATIONS), f"must be between 1 and {_OPERATIONS}"]
 Claimed = Annotated[int, whole(1, limits.CLAIM_TASKS_MAX), f"must be between 1 and {limits.CLAIM_TASKS_MAX}"]
 Slots = Annotated[int, whole(0, limits.CLAIM_TASKS_MAX), f"must be between 0 and {limits.CLAIM_TASKS_MAX}"]
@@ -186,44 +186,52 @@ Rate = Annotated[int | None, maybe(whole(1, limits.KEY_RATE_MAX)), f"must be bet
 FirstVerb = Annotated[int, whole(0, 1), "must be 0 (retry) or 1 (purge)"]
 Verb = Annotated[int, whole(0, len(JOB_VERBS) - 1), f"must be the number of one of {', '.join(JOB_VERBS)}"]
 
-Text = Annotated[str, is_text, "must be text"]
-Reason = Annotated[str | None, maybe(is_reason), f"must be text of at most {limits.QUEUE_REASON_CHARS_MAX} characters"]
+Text = Annotated[str, is_text, "must be a string"]
+Reason = Annotated[
+    str | None, maybe(is_reason), f"must be a string of at most {limits.QUEUE_REASON_CHARS_MAX} characters"
+]
 KeyId = Annotated[str, is_key_id, "must be 12 letters and digits"]
-Types = Annotated[list[str], many(is_text, limits.SESSION_TYPES_MAX), "must be a list of texts"]
-Queues = Annotated[list[str], many(is_text, limits.SESSION_QUEUES_MAX), "must be a list of texts"]
-Permissions = Annotated[list[str], many(is_text, _FACTS), "must be a list of texts"]
-Patterns = Annotated[list[str], many(is_text, limits.KEY_QUEUES_MAX), f"must be up to {limits.KEY_QUEUES_MAX} patterns"]
+Types = Annotated[list[str], many(is_text, limits.SESSION_TYPES_MAX), "must be a list of strings"]
+Queues = Annotated[list[str], many(is_text, limits.SESSION_QUEUES_MAX), "must be a list of strings"]
+Permissions = Annotated[list[str], many(is_text, _FACTS), "must be a list of strings"]
+Patterns = Annotated[
+    list[str], many(is_text, limits.KEY_QUEUES_MAX), f"must be a list of at most {limits.KEY_QUEUES_MAX} queue patterns"
+]
 
 Id = Annotated[bytes, is_id, f"must be {limits.ID_BYTES} bytes"]
-Ids = Annotated[list[bytes], is_ids, f"must be up to {TASKS} ids of {limits.ID_BYTES} bytes"]
+Ids = Annotated[list[bytes], is_ids, f"must be a list of at most {TASKS} IDs of {limits.ID_BYTES} bytes each"]
 Rows = Annotated[
-    list[int], many(is_number, limits.MEMORY_ROWS_MAX), f"must be up to {limits.MEMORY_ROWS_MAX} whole numbers from 0"
+    list[int],
+    many(is_number, limits.MEMORY_ROWS_MAX),
+    f"must be a list of at most {limits.MEMORY_ROWS_MAX} non-negative integers",
 ]
-Promise = Annotated[bytes, is_data, "must be an id, or a task"]
+Promise = Annotated[bytes, is_data, "must be a promise ID or an encoded task"]
 Answer = Annotated[list[Any], is_answer, "must be [0, [content type, result]] or [1, error]"]
-Specs = Annotated[list[bytes], many(is_data, TASKS), f"must be up to {TASKS} byte strings"]
+Specs = Annotated[list[bytes], many(is_data, TASKS), f"must be a list of at most {TASKS} byte strings"]
 
 Command = Annotated[list[object], is_list, "must be a command"]
 Filter = Annotated[list[object], is_list, "must be a filter"]
-Secret = Annotated[list[object], is_secret, f"must be [scheme, hash], of {', '.join(SCHEMES)}"]
+Secret = Annotated[list[object], is_secret, f"must be [scheme, hash], where the scheme is {' or '.join(SCHEMES)}"]
 Lease = Annotated[list[Any] | None, maybe(is_lease), "must be [id, fence]"]
-Leases = Annotated[list[list[object]], many(is_lease, TASKS), "must be [id, fence] each"]
-Outcomes = Annotated[list[list[object]], many(is_item, TASKS), "must be [id, fence, outcome, body] each"]
+Leases = Annotated[list[list[object]], many(is_lease, TASKS), "must be a list of [id, fence]"]
+Outcomes = Annotated[list[list[object]], many(is_item, TASKS), "must be a list of [id, fence, outcome, body]"]
 Checkpoints = Annotated[
     list[list[object]], many(is_checkpoint, TASKS),
-    f"must be [id, fence, number, data] each, data of at most {limits.CHECKPOINT_BYTES_MAX} bytes",
+    f"must be a list of [id, fence, number, data], with at most {limits.CHECKPOINT_BYTES_MAX} bytes of data each",
 ]  # fmt: skip
 Memories = Annotated[
     list[list[object]], many(is_memory, TASKS),
-    f"must be [id, fence, number, row, undo, further] each, row of at most {limits.MEMORY_ROW_BYTES_MAX} bytes",
+    f"must be a list of [id, fence, number, row, undo, further], with rows of at most {limits.MEMORY_ROW_BYTES_MAX} bytes",
 ]  # fmt: skip
 Groups = Annotated[
-    list[list[Any]], many(is_group, limits.BATCH_GROUPS_MAX), "must be [id, name, open_ms, members, steps] each"
+    list[list[Any]], many(is_group, limits.BATCH_GROUPS_MAX), "must be a list of [id, name, open_ms, members, steps]"
 ]
-Changes = Annotated[list[list[object]], many(is_fact, _FACTS), f"must be up to {_FACTS} settings, [name, value] each"]
-Facts = Annotated[list[list[object]], many(is_fact, _FACTS), f"must be up to {_FACTS}, [name, value] each"]
+Changes = Annotated[
+    list[list[object]], many(is_fact, _FACTS), f"must be a list of at most {_FACTS} [name, value] pairs"
+]
+Facts = Annotated[list[list[object]], many(is_fact, _FACTS), f"must be a list of at most {_FACTS} [name, value] pairs"]
 Plan = Annotated[dict[str, object], is_map, "must be a map"]
 Plans = Annotated[
     list[list[object]], many(is_declared, limits.CRONS_DECLARED_MAX),
-    f"must be up to {limits.CRONS_DECLARED_MAX}, [name, plan] each",
+    f"must be a list of at most {limits.CRONS_DECLARED_MAX} [name, plan] pairs",
 ]  # fmt: skip

@@ -262,7 +262,7 @@ class Advance(Command):
     """Leader: handle at most ``limit`` timers of one kind that are due at the entry's time. Answer: how many were."""
 
     OP = Op.ADVANCE
-    kind: Annotated[int, f.whole(0, max(Timer)), "is not a kind of timer"]
+    kind: Annotated[int, f.whole(0, max(Timer)), "must be the number of a timer kind"]
     limit: f.Slice
     draw: f.Draw
 
@@ -680,7 +680,7 @@ class NotesChange(Command):
     items: Annotated[
         list[list[object]],
         f.many(_is_note, f.TASKS),
-        f"must be [what, key, body, ttl_ms] each, of at most {limits.RESULT_BYTES_MAX} bytes",
+        f"must be a list of [action, key, body, ttl_ms], with bodies of at most {limits.RESULT_BYTES_MAX} bytes",
     ]
 
     @property

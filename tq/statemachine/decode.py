@@ -24,21 +24,21 @@ from tq.statemachine.commands import FAIL_FIELDS, FORMAT, Command, JobStart, Not
 def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
     """One item of the list of commands of an entry of this format."""
     if array.__class__ is not list or not array or array[0].__class__ is not int:
-        return InvalidRequest("a command is an array that begins with its number")
+        return InvalidRequest("invalid log command: expected an array that starts with the command number")
     cls = _BY_OP[format_].get(array[0])
     if cls is None:
-        return Unsupported(f"this version does not know command {array[0]}")
+        return Unsupported(f"log command {array[0]} does not exist in entry format {format_}")
     checks = _CHECKS[cls]
     if len(array) - 1 != len(checks):
-        return InvalidRequest(f"{cls.__name__} has {len(checks)} fields, not {len(array) - 1}")
+        return InvalidRequest(f"invalid {cls.__name__} command: expected {len(checks)} fields, got {len(array) - 1}")
     for (field, check, bound), value in zip(checks, array[1:], strict=True):
         if not check(value):
             return InvalidRequest.of(f"{cls.__name__}.{field}", value, bound)
     command = cls(*array[1:])
     if cls is JobStart and command.format > format_:
-        return InvalidRequest.of("filter", array[3], f"an entry of format {format_} has no such filters")
+        return InvalidRequest.of("filter", array[3], f"log entry format {format_} does not support this filter")
     if cls is NotesChange and command.format > format_:
-        return InvalidRequest.of("items", array[1], f"an entry of format {format_} has no notes with a rank")
+        return InvalidRequest.of("items", array[1], f"log entry format {format_} does not support ranked values")
     if cls is Report:
         return _report_refused(command, format_) or command  # type: ignore[arg-type]
     return command
@@ -127,7 +127,7 @@ def _report_refused(command: Report, format_: int) -> TqError | None:
         if id.__class__ is not bytes or len(id) != limits.ID_BYTES:
             return InvalidRequest.of("items.id", id, f"must be {limits.ID_BYTES} bytes")
         if fence.__class__ is not int or not 0 <= fence <= f.U63_MAX:
-            return InvalidRequest.of("items.fence", fence, "must be a whole number from 0")
+            return InvalidRequest.of("items.fence", fence, "must be a non-negative integer")
         if outcome == _COMPLETE and outcome.__class__ is int:
             if (
                 body.__class__ is not list
@@ -136,11 +136,11 @@ def _report_refused(command: Report, format_: int) -> TqError | None:
                 or body[1].__class__ is not bytes
                 or len(body[0]) > limits.CONTENT_TYPE_CHARS_MAX
             ):
-                return InvalidRequest.of("items.body", body, "of a complete must be [content type, bytes]")
+                return InvalidRequest.of("items.body", body, "must be [content type, bytes] for a completion")
             if len(body[1]) > limits.RESULT_BYTES_MAX:
                 return _too_large(len(body[1]))
         elif not _is_body(outcome, body) or format_ < _since(outcome, body):
-            return InvalidRequest.of("items.body", [outcome, body], "is not an outcome with its body")
+            return InvalidRequest.of("items.body", [outcome, body], "must be a supported outcome with a valid body")
     return None
 
 
@@ -174,6 +174,7 @@ def _is_body(outcome: Any, body: Any) -> bool:
 
 def _too_large(size: int) -> PayloadTooLarge:
     return PayloadTooLarge(
-        f"a result has {size} bytes: at most {limits.RESULT_BYTES_MAX}",
+        f"the result is {size:,} bytes, but the limit is {limits.RESULT_BYTES_MAX:,}. Store it elsewhere and return a "
+        "reference to it",
         detail={"field": "result", "value": size, "bound": limits.RESULT_BYTES_MAX},
     )

@@ -29,6 +29,7 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 FORMATS: Final = range(1, FORMAT + 1)
+_UPGRADE_ADVICE: Final = f"but this version of tq supports only formats 1 to {FORMAT}. Upgrade tq on this node"
 
 
 def format_of(commands: Sequence[Command]) -> int:
@@ -42,19 +43,17 @@ def wanted_by(commands: Sequence[Command]) -> int:
 
 
 def check_format(format_: object, index: int) -> None:
-    assert format_.__class__ is int, f"entry {index} has format {format_!r}, which is no number: upgrade"
-    assert format_ in FORMATS, (
-        f"entry {index} has format {format_}; this version of tq knows {FORMATS[0]} to {FORMATS[-1]}: upgrade"
+    assert format_.__class__ is int, (
+        f"log entry {index} has format {format_!r}, which is not an integer. Upgrade tq on this node"
     )
+    assert format_ in FORMATS, f"log entry {index} has format {format_}, {_UPGRADE_ADVICE}"
 
 
 def stored(txn: ReadTxn) -> int:
     """The highest format that made this state."""
     raw = txn.get(Table.META, keys.FORMAT)
     format_ = 1 if raw is None else keys.unpack_u64(raw)
-    assert format_ in FORMATS, (
-        f"the state was made by format {format_}; this version of tq knows {FORMATS[0]} to {FORMATS[-1]}: upgrade"
-    )
+    assert format_ in FORMATS, f"the stored state has format {format_}, {_UPGRADE_ADVICE}"
     return format_
 
 

@@ -9,6 +9,7 @@ from typing import Final
 from tq import limits
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import Reason, State
+from tq.statemachine import stored_text
 from tq.statemachine.access import keyring
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.attempts import history
@@ -23,7 +24,7 @@ from tq.statemachine.workflows import dependencies, group_transitions, inputs, r
 from tq.store import keys
 from tq.store.tables import Table
 
-_TIMED_OUT: Final = ["TimedOut", "the attempt ran longer than its timeout_ms", ""]
+_TIMED_OUT: Final = ["TimedOut", stored_text.TIMED_OUT, ""]
 
 
 def advance(entry: Entry, command: Advance) -> int | TqError:

@@ -27,7 +27,7 @@ def test_log_time_never_runs_backwards() -> None:
 
 def test_an_entry_is_not_applied_twice() -> None:
     d = Driver()
-    with pytest.raises(AssertionError, match="is not above"):
+    with pytest.raises(AssertionError, match="out of order"):
         d.machine.apply(d.index, encode_entry(START_MS, []))
 
 

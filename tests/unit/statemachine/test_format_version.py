@@ -81,7 +81,7 @@ def test_in_an_old_entry_filters_are_short() -> None:
 
 @pytest.mark.parametrize("number", [0, FORMAT + 1, True, "1", None])
 def test_an_unknown_format_stops_the_node(number: object) -> None:
-    with pytest.raises(AssertionError, match="upgrade"):
+    with pytest.raises(AssertionError, match="Upgrade"):
         Driver().machine.apply(9, cbor.dumps([number, START_MS, []]))
 
 
@@ -101,7 +101,7 @@ def test_a_state_of_a_later_format_is_not_worked_on() -> None:
     """A copy of the state, or a store, that a newer version made."""
     d = Driver(format_=None)
     format_version.store(d.txn, FORMAT + 1)
-    with pytest.raises(AssertionError, match=f"format {FORMAT + 1}.*upgrade"):
+    with pytest.raises(AssertionError, match=f"format {FORMAT + 1}.*Upgrade"):
         Machine(d.txn)
 
 

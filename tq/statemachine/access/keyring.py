@@ -151,9 +151,11 @@ def key_create(entry: Entry, command: KeyCreate) -> dict[str, Any] | TqError:
         for pattern in command.queues:
             check_name("queues", pattern)
             if "*" in pattern[:-1]:
-                raise InvalidRequest.of("queues", pattern, "a * stands at the end only")
+                raise InvalidRequest.of("queues", pattern, "`*` is allowed only at the end of a queue pattern")
         if command.queues and "admin" in command.permissions:
-            raise InvalidRequest.of("queues", command.queues, "who may make any key is bound to no queues")
+            raise InvalidRequest.of(
+                "queues", command.queues, "an API key with the admin permission cannot be restricted to queues"
+            )
     except InvalidRequest as error:
         return error
     wanted = Key(
@@ -164,9 +166,13 @@ def key_create(entry: Entry, command: KeyCreate) -> dict[str, Any] | TqError:
     if known is not None:
         return _again(known, wanted)
     if command.name in ring.living:
-        return Conflict(f"there is a key of the name {command.name!r} already: revoke it first, or take another name")
+        return Conflict(
+            f"an API key named {command.name!r} already exists. Choose another name, or revoke it first with `tq keys revoke`"
+        )
     if not ring.make_room(entry.txn):
-        return Backpressure(f"there are {limits.KEYS_MAX} keys: revoke some that nobody needs")
+        return Backpressure(
+            f"the cluster has reached its limit of {limits.KEYS_MAX:,} API keys. Revoke unused keys with `tq keys revoke`"
+        )
     ring.put(entry.txn, wanted)
     return wanted.shown()
 
@@ -175,12 +181,14 @@ def _again(known: Key, wanted: Key) -> dict[str, Any] | TqError:
     """The same request answers the same, whoever asks."""
     if known.ended_ms is not None:
         how = "was revoked" if known.is_revoked else "has expired"
-        return InvalidState(f"key {known.id} {how}: make a new one")
+        return InvalidState(f"API key {known.id} {how} and cannot be created again. Create a new key instead")
     if wanted.secrets[0][:2] not in [secret[:2] for secret in known.secrets]:
-        return Conflict(f"key {known.id} has another secret: it was rotated")
+        return Conflict(f"API key {known.id} already exists with a different secret. It may have been rotated")
     same = attrs.evolve(wanted, secrets=known.secrets, by=known.by, created_ms=known.created_ms)
     if known != same:
-        return Conflict(f"key {known.id} is there, with other rights: revoke it and make a new one")
+        return Conflict(
+            f"API key {known.id} already exists with different permissions or settings. Revoke it and create a new key"
+        )
     return known.shown()
 
 
@@ -198,7 +206,7 @@ def key_rotate(entry: Entry, command: KeyRotate) -> dict[str, Any] | TqError:
     if key is None:
         return _missing(command.key)
     if key.ended_ms is not None:
-        return InvalidState(f"key {key.id} has ended: make a new one")
+        return InvalidState(f"cannot rotate API key {key.id}: it has expired or was revoked. Create a new key instead")
     now = key.secrets[0]
     if now[:2] != secret[:2]:
         old = (now[0], now[1], entry.time_ms + command.keep_ms)
@@ -233,10 +241,10 @@ def _secret(fields: list[Any]) -> Secret:
 def _check_names(field: str, given: list[str], known: Iterable[str]) -> None:
     for name in given:
         if name not in known:
-            raise InvalidRequest.of(field, name, f"must be of {', '.join(known)}")
+            raise InvalidRequest.of(field, name, f"must be one of {', '.join(known)}")
     if not given or len(set(given)) < len(given):
-        raise InvalidRequest.of(field, given, "one at least, and each once")
+        raise InvalidRequest.of(field, given, "must have at least one item and no duplicates")
 
 
 def _missing(key: str) -> NotFound:
-    return NotFound(f"there is no key {key[: limits.NAME_CHARS_MAX]!r}")
+    return NotFound(f"there is no API key with the name or ID {key[: limits.NAME_CHARS_MAX]!r}")

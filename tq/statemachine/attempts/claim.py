@@ -64,13 +64,15 @@ def claim_ahead(entry: Entry, command: ClaimAhead) -> list[Grant] | TqError:
 def _claim(entry: Entry, command: Claim, slots: int) -> list[Grant] | TqError:
     session = entry.sessions.get(command.session)
     if session is None:
-        return SessionLost("this worker session has ended: open a new one")
+        return SessionLost("cannot claim tasks: the worker session has ended. Open a new session")
     if not 1 <= command.max_n <= limits.CLAIM_TASKS_MAX:
         return InvalidRequest.of("max_n", command.max_n, f"must be between 1 and {limits.CLAIM_TASKS_MAX}")
     if len(command.queues) > limits.SESSION_QUEUES_MAX:
-        return InvalidRequest.of("queues", len(command.queues), f"at most {limits.SESSION_QUEUES_MAX} in one claim")
+        return InvalidRequest.of(
+            "queues", len(command.queues), f"a claim can name at most {limits.SESSION_QUEUES_MAX} queues"
+        )
     if not 0 <= command.seq < 1 << 63:
-        return InvalidRequest.of("seq", command.seq, "must be a whole number from 0")
+        return InvalidRequest.of("seq", command.seq, "must be a non-negative integer")
     if command.seq < session.seq:
         return []
     if command.seq == session.seq:
@@ -313,7 +315,7 @@ def _grant(entry: Entry, session: Session, seq: int, lines: list[Pair], last: by
 
 def _kind(first: bytes, id: bytes) -> Kind | None:
     version, state, flags, _, priority, queue, type_ = KIND.unpack(first)
-    assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in line, but not pending"
+    assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
     return None if flags & _GENERAL else Kind(_RUNNING, flags, 0, priority, queue, type_)
 
 

@@ -86,7 +86,7 @@ class Ready:
     def remove(self, pair: Pair, n: int) -> None:
         queue, type_ = pair
         left = self.pairs[pair] - n
-        assert left >= 0, f"{pair} has fewer tasks ready than were taken"
+        assert left >= 0, f"the ready count of (queue, type) {pair} fell below zero"
         if left:
             self.pairs[pair] = left
         else:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import FOLLOW, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.error_text import cut, whole
@@ -261,7 +262,7 @@ def release(entry: Entry, task: Task, outcome: Outcome | None) -> None:
 
 def _snooze(entry: Entry, task: Task, delay_ms: int, draw: int, place: int) -> None:
     if task.snoozes >= limits.SNOOZES_MAX and not task.is_cancelling:
-        error = ["TooManySnoozes", f"snoozed {limits.SNOOZES_MAX} times already", ""]
+        error = ["TooManySnoozes", stored_text.TOO_MANY_SNOOZES.format(count=limits.SNOOZES_MAX), ""]
         fail(entry, task, history.FAILED, Outcome.SNOOZE, error, draw, place)
         return
     history.record(entry, task, history.SNOOZED, Outcome.SNOOZE, None)

@@ -11,6 +11,7 @@ from typing import Final
 
 from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import Retry
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.attempts import history
 from tq.statemachine.tasks import task as t
@@ -39,7 +40,8 @@ def fail(
     ``retry_after_ms`` is taken as it is, without jitter."""
     history.record(entry, task, what, outcome, error)
     kind = EventKind.TIMED_OUT if what == history.TIMED_OUT else EventKind.FAILED
-    emit(entry, kind, task, [error[0][:EVENT_TEXT_CHARS_MAX], error[1][:EVENT_TEXT_CHARS_MAX]])
+    error_type, message, _traceback = stored_text.reword_error(error, task.timeout)
+    emit(entry, kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
     is_timed_out = what == history.TIMED_OUT
     if task.is_cancelling:
         to_end(entry, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)

@@ -26,7 +26,7 @@ from tq.store.tables import Table
 def key_session_open(entry: Entry, command: KeySessionOpen) -> TqError | None:
     key = entry.keyring.keys.get(command.key)
     if key is None or key.ended_ms is not None:
-        return PermissionDenied("the key that this worker has shown has ended")
+        return PermissionDenied(f"cannot open a worker session: API key {command.key} has expired or was revoked")
     return session_open(entry, command, command.key)
 
 
@@ -39,7 +39,9 @@ def session_open(entry: Entry, command: SessionOpen | KeySessionOpen, key: str |
     if known is not None:
         if (known.name, known.types, known.queues, known.key) == (command.name, command.types, command.queues, key):
             return None
-        return Conflict("this session is open with another name, other types or other queues")
+        return Conflict(
+            f"worker session {known.id.hex()} is already open with a different name, task types, queues or API key"
+        )
     session = Session(command.session, command.name, command.types, command.queues, key)
     entry.sessions[session.id] = session
     session.put(entry.txn)
@@ -55,7 +57,7 @@ def session_drain(entry: Entry, command: SessionDrain) -> NotFound | None:
     """In the log, so that a worker is told even if the leader dies before its next heartbeat."""
     session = entry.sessions.get(command.session)
     if session is None:
-        return NotFound("this worker session is not open")
+        return NotFound(f"worker session {command.session.hex()} is not open. `tq workers` lists the connected workers")
     if not session.is_to_drain:
         session.is_to_drain = True
         entry.txn.put(Table.SESSIONS, session.id + keys.DRAIN_MARK, b"")
@@ -95,7 +97,7 @@ def _end(entry: Entry, id: bytes, then: Callable[[Entry, Task], None]) -> None:
     txn = entry.txn
     for task, _fence in held_by(txn, id):
         then(entry, must_load(entry, task))
-    assert session.held == 0, f"session {id.hex()} ended with tasks left"
+    assert session.held == 0, f"session {id.hex()} ended but still holds tasks"
     del entry.sessions[id]
     txn.delete(Table.SESSIONS, id)
     txn.delete(Table.SESSIONS, id + keys.LAST_CLAIM_MARK)
@@ -114,8 +116,8 @@ def _refused(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
         ("queues", command.queues, limits.SESSION_QUEUES_MAX),
     ):
         if not 1 <= len(names) <= most:
-            return InvalidRequest.of(field, len(names), f"1 to {most} are possible")
+            return InvalidRequest.of(field, len(names), f"a worker session needs between 1 and {most} {field}")
         for name in names:
             if not 1 <= len(name) <= chars:
-                return InvalidRequest.of(field, name, f"each must have 1 to {chars} characters")
+                return InvalidRequest.of(field, name, f"each name must have 1 to {chars} characters")
     return None

@@ -63,13 +63,15 @@ def _find(entry: Entry, promise: bytes) -> Task | TqError | None:
     except TqError as error:
         return error
     if not spec.promise:
-        return InvalidRequest.of("promise", spec.type, "must be a task with the option promise")
+        return InvalidRequest.of("promise", spec.type, "the task must have the `promise` option")
     task = load(entry, spec.id)
     if task is None:
         return missing(entry.txn, spec.id) if entry.txn.get(Table.TOMBSTONES, spec.id) is not None else None
     known = spec_of(entry, spec.id)
     if (known.type, known.queue) != (spec.type, spec.queue):
-        return Conflict(f"id {spec.id.hex()} is taken by another task")
+        return Conflict(
+            f"cannot complete promise {spec.id.hex()}: its ID belongs to a task with a different type or queue"
+        )
     return task
 
 
@@ -77,14 +79,21 @@ def _make(entry: Entry, spec: bytes) -> Task | TqError:
     item: Any = submit(entry, Submit([spec]))[0]
     if item[0] == SubmitOutcome.CREATED:
         return must_load(entry, item[2])
-    return from_wire(item[3]) if item[3] else Conflict(f"its key is taken by task {item[2].hex()}")
+    return (
+        from_wire(item[3])
+        if item[3]
+        else Conflict(f"cannot create the promise: task {item[2].hex()} already has its unique key or idempotency key")
+    )
 
 
 def _answered(entry: Entry, task: Task, outcome: int, body: Any) -> TqError | None:
     """Why an answer is refused, unless the task has this very one."""
-    name = f"task {task.id.hex()}"
+    id = task.id.hex()
     if not spec_of(entry, task.id).promise:
-        return InvalidState(f"{name} is no promise: its worker says what becomes of it")
+        return InvalidState(
+            f"cannot complete task {id}: it is not a promise. If it is waiting for one, `tq explain {id}` shows the "
+            "promise's ID"
+        )
     if task.state is State.COMPLETED:
         result = entry.txn.get(Table.RESULTS, task.id)
         is_same = outcome == Outcome.COMPLETE and result in (None, cbor.dumps(body))
@@ -92,5 +101,5 @@ def _answered(entry: Entry, task: Task, outcome: int, body: Any) -> TqError | No
         said = [row[7] for row in history.rows(entry.txn, task) if row[0] == history.FAILED]  # it may be retried
         is_same = outcome == Outcome.FAIL and said[-1:] == [cut(body)]
     else:
-        return InvalidState(f"{name} is {task.state.name.lower()}: nobody can answer it any more")
-    return None if is_same else Conflict(f"{name} has another answer already")
+        return InvalidState(f"cannot complete promise {id}: it is already {task.state.name.lower()}")
+    return None if is_same else Conflict(f"promise {id} was already completed with a different result or error")

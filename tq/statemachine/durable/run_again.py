@@ -44,7 +44,7 @@ def run_again(entry: Entry, command: RunAgain) -> object:
     if task is None:
         return missing(entry.txn, command.task)
     if entry.has_read_enough:
-        return Backpressure("others copy as much as one entry may: try again", retry_after=0)
+        return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
     spec = spec_of(entry, task.id)
     refused = _refusal(entry, task, spec, command.rows)
     if refused is not None:
@@ -65,11 +65,15 @@ def run_again(entry: Entry, command: RunAgain) -> object:
 def _refusal(entry: Entry, task: Task, spec: Spec, rows: list[int]) -> TqError | None:
     name = f"task {task.id.hex()}"
     if spec.promise:
-        return InvalidState(f"{name} is a promise, which no worker runs")
+        return InvalidState(f"cannot run {name} again: it is a promise, so it has no function to run")
     if task.state not in ENDS:
-        return InvalidState(f"{name} is {task.state.name.lower()}: it can be run again when it has ended")
+        return InvalidState(
+            f"cannot run {name} again: it is still {task.state.name.lower()}. Wait for it to finish, or cancel it"
+        )
     if rows != sorted(set(rows)) or (rows and rows[-1] >= step_log.count(entry.txn, task)):
-        return InvalidRequest.of("rows", rows[-1], f"must be numbers of rows that {name} remembers, rising")
+        return InvalidRequest.of(
+            "rows", rows[-1], f"must be positions in the step history of {name}, in ascending order"
+        )
     return undo.blocks_taking(entry.txn, task, rows)
 
 
@@ -99,4 +103,6 @@ def _submit(entry: Entry, spec: Spec) -> Task | TqError:
     entry.format = own
     if item[0] == SubmitOutcome.CREATED:
         return must_load(entry, item[2])
-    return from_wire(item[3]) if item[3] else Conflict("another task holds its unique key")
+    return (
+        from_wire(item[3]) if item[3] else Conflict("cannot run the task again while another task holds its unique key")
+    )

@@ -196,7 +196,7 @@ def hand_on(entry: Entry, task: t.Task, heir: t.Task, rows: list[int]) -> None:
     txn, known, size, undos = entry.txn, head(entry.txn, task), 0, 0
     for number, old in enumerate(rows):
         row = txn.get(Table.HISTORY, keys.memory(task.id, old))
-        assert row is not None, f"row {old} of task {task.id.hex()} is not there"
+        assert row is not None, f"step record {old} of task {task.id.hex()} is missing"
         txn.put(Table.HISTORY, keys.memory(heir.id, number), row)
         size += len(row) - _TIME_BYTES
         undo = txn.get(Table.HISTORY, keys.undo(task.id, old)) if known.undos else None

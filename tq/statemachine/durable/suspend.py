@@ -28,6 +28,7 @@ from typing import Any, Final
 from tq.model import cbor
 from tq.model.enums import ENDS, EventKind
 from tq.model.task_spec import ON_DONE
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.durable import suspension_record
 from tq.statemachine.durable.suspension_record import Awaited
@@ -41,12 +42,7 @@ from tq.store import keys
 from tq.store.tables import Table
 
 _MAY_BE_AWAITED: Final = t.HAS_CHILDREN | t.IN_GROUP | t.LIMITED
-NO_PROGRESS: Final = [
-    "NoProgress",
-    "the function waits again, but not one of its runs asked for what the one before had waited for: its steps "
-    "have other arguments each time. Say what they are known by: step(key=...)",
-    "",
-]
+NO_PROGRESS: Final = ["NoProgress", stored_text.NO_PROGRESS, ""]
 
 
 def refusal(entry: Entry, task: Task, items: list[Any]) -> list[str] | None:
@@ -55,7 +51,7 @@ def refusal(entry: Entry, task: Task, items: list[Any]) -> list[str] | None:
     if not task.flags & _MAY_BE_AWAITED and task.id not in ids:
         return None  # nobody can wait for it
     circle = deadlocks.Waiting(entry.txn, task.id).circle(*ids) if ids else None
-    return None if circle is None else ["InvalidState", f"the function would wait for ever: {circle}", ""]
+    return None if circle is None else ["InvalidState", stored_text.WAIT_DEADLOCK.format(deadlock=circle), ""]
 
 
 def wait(entry: Entry, task: Task, body: list[Any]) -> None:

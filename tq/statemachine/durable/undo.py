@@ -21,6 +21,7 @@ from tq import limits
 from tq.errors import InvalidState
 from tq.model.enums import BELIEVED, ENDS, State
 from tq.model.task_spec import parse
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
@@ -88,16 +89,16 @@ def blocks_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
     if not known.is_undone:
         return None
     if known.is_taken:
-        return InvalidState(_taken(known))
-    return InvalidState("what it did is being undone, or was: run it again as a new task")
+        return InvalidState(stored_text.RETRY_AFTER_RERUN.format(id=known.heir.hex()))
+    return InvalidState(stored_text.RETRY_AFTER_UNDO)
 
 
 def blocks_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
     if not is_owed(txn, task):
         return None
     if _is_over(task) or step_log.head(txn, task).is_undone:
-        return InvalidState("what it did is being undone: purge it after that")
-    return InvalidState("what it did has not been undone yet: cancel it, and that begins at once")
+        return InvalidState(stored_text.PURGE_DURING_UNDO)
+    return InvalidState(stored_text.PURGE_BEFORE_UNDO)
 
 
 def blocks_taking(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidState | None:
@@ -107,19 +108,23 @@ def blocks_taking(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidSta
         return None
     undone = step_log.undone_rows(txn, task.id)
     if is_owed(txn, task) and (known.is_undone or _is_over(task)):
-        return InvalidState("what it did is being undone: run it again after that")
+        return InvalidState("cannot run the task again while its steps are being compensated. Try again afterwards")
     if known.is_undone and not undone.isdisjoint(rows):
-        why = f"{_taken(known)}, or this one" if known.is_taken else "what it did was undone: run it again"
-        return InvalidState(f"{why} from its first step that has an undo, or from its beginning")
+        why = f"task {known.heir.hex()} took them over" if known.is_taken else "they were compensated"
+        return InvalidState(
+            f"cannot reuse the task's steps because {why}. Run it again from the beginning, or from its first step "
+            "that has an `undo`"
+        )
     heir = _last_heir(txn, known)
     if heir is not None and (heir.state not in ENDS or is_owed(txn, heir)):
         return InvalidState(
-            f"task {heir.id.hex()} ran it again, and may still undo what it did: cancel that one, and run it again "
-            "when all is undone"
+            f"the task was already run again as task {heir.id.hex()}, which may still compensate its steps. Cancel "
+            "that task, and try again when its compensation has finished"
         )
     if is_owed(txn, task) and not undone.issubset(rows):
         return InvalidState(
-            "what it did from there on has not been undone: cancel it, and that begins at once, then run it again"
+            "cannot run the task again from this step: the steps that would be repeated have not been compensated. "
+            "Cancel the task to start its compensation immediately, then run it again"
         )
     return None
 
@@ -137,10 +142,6 @@ def last(txn: ReadTxn, task: Task) -> bytes | None:
     row = txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, known.rows)) if known.undos else None
     id = None if row is None else parse(row[1]).id
     return id if id is not None and txn.get(Table.TASKS, id) is not None else None
-
-
-def _taken(known: step_log.Head) -> str:
-    return f"task {known.heir.hex()} ran it again, and has taken over what it did: run that one again"
 
 
 def _last_heir(txn: ReadTxn, known: step_log.Head) -> Task | None:

@@ -10,9 +10,8 @@ from tq import limits
 from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine.apply_context import Entry
-from tq.statemachine.commands import Submit
 from tq.statemachine.durable import step_log, undo
-from tq.statemachine.tasks.submit import has_room, submit
+from tq.statemachine.tasks.submit import has_room, submit_undo
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.workflows import group
 from tq.statemachine.workflows.dependency_edges import fate
@@ -35,7 +34,7 @@ def go_on(entry: Entry, id: bytes, room: int) -> int:
         done += 1
         entry.read_bytes += len(raw)
         wanted = step_log.as_undo(raw, id, before, lambda other: fate(entry.txn, other)[0] is not None)
-        item = submit(entry, Submit([wanted]))[0]
+        item = submit_undo(entry, wanted)
         outcome, _state, there, error = item  # it waits, so it is never a plain 0
         if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
             before = there

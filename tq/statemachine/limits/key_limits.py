@@ -189,7 +189,7 @@ def show(entry: Entry, id: bytes, pair: bytes, place: bytes) -> None:
 
 def hide(entry: Entry, pair: bytes, place: bytes) -> None:
     found = entry.txn.delete(Table.READY, pair + place)
-    assert found, f"nobody was in line at {(pair + place).hex()}"
+    assert found, f"the ready index has no row {(pair + place).hex()}"
     entry.ready.remove(keys.READY_PAIR.unpack(pair), 1)
 
 
@@ -242,7 +242,7 @@ def pass_on(
     txn, key_limits = entry.txn, _limits(entry, own)
     subqueue = keys.subqueue(own.subqueue, pair)
     found = txn.delete(Table.KEYS, subqueue + place)
-    assert found, f"task {id.hex()} was not in its subqueue"
+    assert found, f"task {id.hex()} is missing from its subqueue"
     if not is_head:
         return
     _remove_head(entry, key_limits, pair, place)
@@ -410,7 +410,7 @@ def _remove_head(entry: Entry, key_limits: list[KeyLimit], pair: bytes, place: b
             limit.heads -= 1
         else:
             found = entry.txn.delete(Table.KEYS, keys.limit_away(limit.id, pair, place))
-            assert found, f"the head of a subqueue was not at limit {limit.id.hex()}"
+            assert found, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
             limit.away -= 1
 
 
@@ -450,7 +450,7 @@ def _use(entry: Entry, limit: KeyLimit, count: int) -> None:
     was_open = limit.is_open(entry.time_ms)
     if not limit.is_rate:
         limit.running += count
-        assert limit.running >= 0, f"limit {limit.id.hex()} has more free slots than there are"
+        assert limit.running >= 0, f"the running count of key limit {limit.id.hex()} fell below zero"
     elif (rate := limit.starts) is not None:
         limit.moment_ns = rate.taken(limit.moment_ns, entry.time_ms, count)
     _changed(entry, limit, was_open=was_open)
@@ -523,7 +523,7 @@ def _is_needed(entry: Entry, limit: KeyLimit) -> bool:
     if limit.heads:
         if limit.is_rate and not limit.is_open(entry.time_ms):
             rate = limit.starts
-            assert rate is not None, "a limit without a rate is closed"
+            assert rate is not None, "a rate key blocks tasks but has no rate"
             _set_timer(entry, limit, rate.opens_ms(limit.moment_ns))
         return True
     if limit.running or limit.away:
@@ -551,13 +551,13 @@ def _set_timer(entry: Entry, limit: KeyLimit, at_ms: int) -> None:
 
 
 def _own(task: Task) -> Limits:
-    assert task.limits is not None, f"task {task.id.hex()} has lost its limits"
+    assert task.limits is not None, f"task {task.id.hex()} has no key limits in its header"
     return task.limits
 
 
 def _header(entry: Entry, id: bytes) -> bytes:
     raw = entry.txn.get(Table.TASKS, id)
-    assert raw is not None, f"task {id.hex()} stands in line, but is not there"
+    assert raw is not None, f"task {id.hex()} is queued at a key limit but is missing from the store"
     return raw
 
 

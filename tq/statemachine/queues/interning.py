@@ -96,7 +96,8 @@ def no_room(field: str, name: str) -> InvalidRequest:
     return InvalidRequest.of(
         field,
         name,
-        f"tasks have {limits.NAMES_MAX} names of {field}s already, ended ones too: use one of these, or purge tasks",
+        f"the cluster has reached its limit of {limits.NAMES_MAX:,} {field} names, including those of finished tasks. "
+        "Use an existing name, or purge finished tasks to free their names",
     )
 
 
@@ -108,5 +109,5 @@ def find_number(txn: ReadTxn, kind: bytes, name: str) -> int | None:
 
 def find_name(txn: ReadTxn, kind: bytes, number: int) -> str:
     raw = txn.get(Table.NAMES, keys.name_of_number(kind, number))
-    assert raw is not None, f"number {number} of kind {kind!r} has no name"
+    assert raw is not None, f"interned name {number} of kind {kind!r} is missing from the store"
     return raw.decode()

@@ -115,11 +115,15 @@ def changed(
     for name, value in changes:
         is_later = format_ is not None and format_ < 3 and name in LATER
         if is_later and name in REFUSED_BY_NAME:
-            raise Unsupported(f"{name} of a queue is not supported yet", detail={"field": name})
+            raise Unsupported(
+                f"the queue setting {name!r} is not supported until all nodes are upgraded", detail={"field": name}
+            )
         if is_later or name not in CHECKS:
-            raise Unsupported(f"a queue has no setting {name!r}: {', '.join(CHECKS)}", detail={"field": name})
+            raise Unsupported(
+                f"unknown queue setting {name!r}. The settings are {', '.join(CHECKS)}", detail={"field": name}
+            )
         if name in values:
-            raise InvalidRequest.of(name, value, "each setting once")
+            raise InvalidRequest.of(name, value, "the setting appears more than once in the request")
         values[name] = None if value is None else CHECKS[name](name, value)
     pause = before.pause
     if "paused" in values:
@@ -128,16 +132,18 @@ def changed(
             pause = None
         elif pause is None or (pause.by, pause.reason) != (by, reason):
             pause = Pause(by, now_ms, reason)
-    if values.pop("reason", None) is not None and not values.get("paused"):
-        raise InvalidRequest.of("reason", "a text", "goes with paused = true")
+    if (reason := values.pop("reason", None)) is not None and not values.get("paused"):
+        raise InvalidRequest.of("reason", reason, "a reason is allowed only when you pause the queue")
     values.pop("paused", None)
     return attrs.evolve(before, pause=pause, **values)
 
 
 def _whole(low: int, high: int) -> Callable[[str, Any], int]:
     def check(name: str, value: Any) -> int:
-        if value.__class__ is not int or not low <= value <= high:
-            raise InvalidRequest.of(name, value, f"must be a whole number {low} to {high}")
+        if value.__class__ is not int:
+            raise InvalidRequest.of(name, value, "must be an integer")
+        if not low <= value <= high:
+            raise InvalidRequest.of(name, value, f"must be between {low} and {high}")
         return int(value)
 
     return check

@@ -36,7 +36,7 @@ def crons_declare(entry: Entry, command: CronsDeclare) -> list[Any] | TqError:
     """All that this session declares: what it has said before is replaced."""
     session = entry.sessions.get(command.session)
     if session is None:
-        return SessionLost("this worker session has ended: register again")
+        return SessionLost("cannot declare schedules: the worker session has ended. Open a new session")
     txn = entry.txn
     answers: list[Any] = [None] * len(command.crons)
     said: dict[bytes, bytes] = {}
@@ -45,7 +45,7 @@ def crons_declare(entry: Entry, command: CronsDeclare) -> list[Any] | TqError:
         try:
             id = keys.cron_id(check_name("name", name))
             if id in said:
-                raise InvalidRequest.of("name", name, "stands there twice")
+                raise InvalidRequest.of("name", name, "the app declares two schedules with this name")
             plan = Plan.of_map(cast("dict[str, Any]", fields)).as_map()
         except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # it costs this one alone
             answers[place] = to_wire(error)
@@ -86,7 +86,7 @@ def _count(txn: Txn, id: bytes, digest: bytes, change: int, new: list[Any] | Non
     key = keys.declared(id, digest)
     raw = txn.get(Table.KEYS, key)
     row = new if raw is None else cbor.loads(raw)
-    assert row is not None, "a session had declared a plan that nobody knows"
+    assert row is not None, f"a session's declaration of schedule {id.hex()} is missing from the store"
     row[4] += change
     if row[4]:
         txn.put(Table.KEYS, key, cbor.dumps(row))

@@ -143,7 +143,7 @@ def due(txn: ReadTxn, now_ms: int, most: int) -> list[Cron]:
     found = []
     for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), most):
         cron = by_id(txn, key[9:])
-        assert cron is not None, "timer of a schedule that is not there"
+        assert cron is not None, f"schedule {key[9:].hex()} has a timer but is missing from the store"
         found.append(cron)
     return found
 
@@ -203,7 +203,9 @@ def change(entry: Entry, name: str, plan: Plan, by: str, *, is_by_hand: bool) ->
     known = find(entry.txn, name)
     if known is None:
         if _count(entry, 0) >= limits.CRONS_MAX:
-            return Backpressure(f"there are {limits.CRONS_MAX:,} schedules: remove some that nobody needs")
+            return Backpressure(
+                f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. Remove unused schedules with `tq cron remove`"
+            )
         now_ms = entry.time_ms
         cron = Cron(name, plan, entry.index, now_ms, False, by, is_by_hand, now_ms, now_ms)
         put(entry, None, cron)
@@ -336,7 +338,7 @@ def _current(entry: Entry, command: CronTick | CronMove) -> Cron | str | TqError
     if is_tick and (not cron.is_aimed or command.time > entry.time_ms):
         return STALE
     if command.next is not None and command.next <= command.time:
-        return InvalidRequest.of("next", command.next, "must be above time")
+        return InvalidRequest.of("next", command.next, f"must be later than the current run at {command.time}")
     return cron
 
 
@@ -348,7 +350,9 @@ def _run(entry: Entry, cron: Cron, id: bytes, time_ms: int, behind: list[bytes])
     if outcome == SubmitOutcome.CREATED:
         return attrs.evolve(cron, last_ms=time_ms, last_ids=last_ids, last_error=None, runs=cron.runs + 1), RAN, None
     if outcome == SubmitOutcome.DUPLICATE:
-        taken = InvalidState(f"task {holder.hex()} has its unique key: nothing was submitted")
+        taken = InvalidState(
+            f"schedule {cron.name!r} submitted no task because task {holder.hex()} holds the same unique key"
+        )
         return attrs.evolve(cron, skipped=cron.skipped + 1), SKIPPED, taken
     refusal = from_wire(error)
     return attrs.evolve(cron, last_ms=time_ms, last_error=refusal.code), REFUSED, refusal

@@ -44,11 +44,11 @@ class Plan:
         for name, value in fields.items():
             check = _CHECKS.get(name)
             if check is None:
-                raise Unsupported(f"a schedule has no {name[: limits.NAME_CHARS_MAX]!r}", detail={"field": name})
+                raise Unsupported(f"unknown schedule option {name[: limits.NAME_CHARS_MAX]!r}", detail={"field": name})
             check(name, value)
         for name in ("expression", "task"):
             if name not in fields:
-                raise InvalidRequest.of(name, None, "must be given")
+                raise InvalidRequest.of(name, None, "every schedule needs this field")
         plan = cls(**fields)
         late, behind = b"\1".rjust(limits.ID_BYTES, b"\0"), [NO_ID] if plan.overlap in ("queue", "cancel") else []
         parse(plan.run("n" * limits.NAME_CHARS_MAX, late, limits.TIME_MS_MAX, behind))  # all that a run may have
@@ -77,21 +77,23 @@ _FIELDS: Final = attrs.fields(Plan)
 
 def _text(name: str, value: object) -> None:
     if type(value) is not str or not 0 < len(value) <= limits.CRON_TEXT_CHARS_MAX:
-        raise InvalidRequest.of(name, value, f"text of 1 .. {limits.CRON_TEXT_CHARS_MAX} characters")
+        raise InvalidRequest.of(name, value, f"must be a string of 1 to {limits.CRON_TEXT_CHARS_MAX} characters")
 
 
 def _one_of(words: tuple[str, ...]) -> Callable[[str, object], None]:
     def check(name: str, value: object) -> None:
         if value not in words:
-            raise InvalidRequest.of(name, value, f"must be {', '.join(words)}")
+            raise InvalidRequest.of(name, value, f"must be one of {', '.join(words)}")
 
     return check
 
 
 def _whole(most: int) -> Callable[[str, object], None]:
     def check(name: str, value: object) -> None:
-        if type(value) is not int or not 0 <= value <= most:
-            raise InvalidRequest.of(name, value, f"must be a whole number 0 .. {most}")
+        if type(value) is not int:
+            raise InvalidRequest.of(name, value, "must be an integer")
+        if not 0 <= value <= most:
+            raise InvalidRequest.of(name, value, f"must be between 0 and {most}")
 
     return check
 
@@ -103,18 +105,24 @@ def _moment(name: str, value: object) -> None:
 
 def _task(name: str, value: object) -> None:
     if type(value) is not bytes:
-        raise InvalidRequest.of(name, value, "must be a task, as bytes")
+        raise InvalidRequest.of(name, value, "must be an encoded task (bytes)")
     if len(value) > limits.CRON_TASK_BYTES_MAX:
         detail = {"field": name, "value": len(value), "bound": limits.CRON_TASK_BYTES_MAX}
         raise PayloadTooLarge(
-            f"the task of a schedule has {len(value):,} bytes: at most {limits.CRON_TASK_BYTES_MAX:,}", detail=detail
+            f"the schedule's task is {len(value):,} bytes, but the limit is {limits.CRON_TASK_BYTES_MAX:,}. Store large "
+            "arguments elsewhere and pass a reference to them",
+            detail=detail,
         )
     spec = parse(value)
     if spec.id != NO_ID:
-        raise InvalidRequest.of("id", spec.id, "each run of a schedule gets one of its own")
+        raise InvalidRequest.of("id", spec.id, "a schedule's task cannot have an ID, because each run gets a new one")
     for field in NOT_IN_TASK:
         if getattr(spec, field) != getattr(_PLAIN, field):
-            raise InvalidRequest.of(field, getattr(spec, field), "does not fit a task that runs again and again")
+            raise InvalidRequest.of(
+                field,
+                getattr(spec, field),
+                "a schedule's task cannot have this option, because it is submitted repeatedly",
+            )
 
 
 def _check_of(form: Form | None) -> Callable[[str, object], None]:

@@ -133,7 +133,8 @@ def job_start(entry: Entry, command: JobStart) -> object:
         return states
     if entry.txn.count(Table.JOBS) >= limits.JOBS_MAX:
         return Backpressure(
-            f"{limits.JOBS_MAX} bulk jobs are under way; try again when one is finished",
+            f"the limit of {limits.JOBS_MAX} concurrent bulk operations has been reached. Try again when one has "
+            "finished. `tq jobs` lists them",
             retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
         )
     job = Job(
@@ -174,7 +175,7 @@ def job_stop(entry: Entry, command: JobStop) -> object:
 def forget(entry: Entry, operation: bytes) -> None:
     """The memory window of an operation, of a job or not, has passed."""
     raw = entry.txn.get(Table.OPERATIONS, operation)
-    assert raw is not None, f"timer of an operation that is not there: {operation.hex()}"
+    assert raw is not None, f"operation {operation.hex()} has a timer but is missing from the store"
     entry.txn.delete(Table.OPERATIONS, operation)
     kind, status = cbor.loads(raw)
     if kind == Op.JOB_START and isinstance(status, dict):
@@ -224,7 +225,10 @@ def states_of(verb: int, wanted: tuple[State, ...] | None) -> list[State] | TqEr
     for state in wanted or ():
         if state not in possible:
             what = {JOB_RETRY: "retried", JOB_CANCEL: "cancelled"}.get(verb, "purged")
-            return InvalidState(f"{state.name.lower()} tasks cannot be {what}")
+            allowed = ", ".join([one.name.lower() for one in possible])
+            return InvalidState(
+                f"{state.name.lower()} tasks cannot be {what}. Filter by one of these states: {allowed}"
+            )
     return list(possible if wanted is None else wanted)
 
 
@@ -275,7 +279,7 @@ def _work(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
             job.looked += 1
             id = key[9:]
             raw = entry.txn.get(Table.TASKS, id)
-            assert raw is not None, f"ended task {id.hex()} is not there"
+            assert raw is not None, f"finished task {id.hex()} is missing from the store"
             task = unpack(id, raw)
             if task.state != state:
                 continue  # one before it has taken it along

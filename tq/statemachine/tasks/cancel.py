@@ -13,6 +13,7 @@ from typing import Any
 from tq import limits
 from tq.errors import NotFound, to_wire
 from tq.model.enums import ENDS, EventKind, State
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.commands import Cancel, Timer
 from tq.statemachine.durable import suspension_record, undo
@@ -109,5 +110,5 @@ def missing(txn: ReadTxn, id: bytes) -> NotFound:
     """The error for a task that is not there: never was, or is purged."""
     raw = txn.get(Table.TOMBSTONES, id)
     if raw is None:
-        return NotFound(f"there is no task {id.hex()}", detail={"purged": False})
-    return NotFound(f"task {id.hex()} has ended and was purged", detail={"purged": True})
+        return NotFound(stored_text.TASK_UNKNOWN.format(id=id.hex()), detail={"purged": False})
+    return NotFound(stored_text.TASK_PURGED.format(id=id.hex()), detail={"purged": True})

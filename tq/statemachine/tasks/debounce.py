@@ -82,7 +82,7 @@ def ended_heir(txn: ReadTxn, id: bytes) -> bytes:
 def forget(txn: Txn, id: bytes) -> None:
     """A replaced task begins anew, or leaves."""
     run = txn.get(Table.KEYS, keys.replaced(id))
-    assert run is not None, f"task {id.hex()} was replaced by nobody"
+    assert run is not None, f"task {id.hex()} is marked as replaced but has no replacement"
     txn.delete(Table.KEYS, keys.replaced(id))
     _count(txn, run, _last(txn, run)[0], -1)
 

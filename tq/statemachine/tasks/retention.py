@@ -117,7 +117,7 @@ def leave(entry: Entry, task: Task, *, is_crowded: bool = False) -> None:
 
 def forget_tombstone(entry: Entry, id: bytes) -> None:
     raw = entry.txn.get(Table.TOMBSTONES, id)
-    assert raw is not None, f"timer of a tombstone that is not there: {id.hex()}"
+    assert raw is not None, f"tombstone {id.hex()} has a timer but is missing from the store"
     key = cbor.loads(raw)[4]
     if key is not None:
         entry.txn.delete(Table.KEYS, key)

@@ -13,6 +13,7 @@ from typing import Any, Final
 from tq.errors import Backpressure, Conflict, InvalidState, TqError, to_wire
 from tq.model import cbor
 from tq.model.enums import ENDS, EventKind, Reason, State
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.commands import Op, Purge, Retry, RetryAlone, Timer
 from tq.statemachine.durable import undo
@@ -91,26 +92,24 @@ def remembered(entry: Entry, operation: bytes, op: Op) -> object | None:
 
 
 def taken(operation: bytes) -> TqError:
-    return Conflict(f"operation id {operation.hex()} belongs to another kind of request")
+    return Conflict(f"operation ID {operation.hex()} was already used for a different kind of request. Use a new ID")
 
 
 def _once(entry: Entry, operation: bytes, op: Op, do: Callable[[], list[Any]]) -> object:
-    known = remembered(entry, operation, op)
-    if known is not None:
-        return known
-    answer = do()
-    remember(entry, operation, op, answer)
-    return answer
+    items: Any = remembered(entry, operation, op)
+    if isinstance(items, TqError):
+        return items
+    if items is None:
+        items = do()
+        remember(entry, operation, op, items)
+    return [[state, error and [error[0], stored_text.reword(error[1]), *error[2:]]] for state, error in items]
 
 
 # ---- one task -----------------------------------------------------------------------------------------
 
 
 def _too_much(task: Task) -> list[Any]:
-    error = Backpressure(
-        "the tasks before this one were as much as one request may read: send the rest again as another operation",
-        retry_after=0,
-    )
+    error = Backpressure(stored_text.READ_LIMIT_REACHED, retry_after=0)
     return [int(task.state), to_wire(error)]
 
 
@@ -123,7 +122,7 @@ def _retry(entry: Entry, id: bytes, delay_ms: int, *, is_alone: bool = False) ->
         refused = group.retry(entry, found, delay_ms, is_alone=is_alone)
         return [int(found.state), to_wire(refused)] if refused else [int(State.RUNNING), None]
     if task.state not in RETRYABLE:
-        return [int(task.state), to_wire(InvalidState(f"a {task.state.name.lower()} task cannot be retried"))]
+        return [int(task.state), to_wire(InvalidState(stored_text.NOT_RETRYABLE.format(state=task.state.name.lower())))]
     blocked = dependency_edges.blocked(entry.txn, task)
     if blocked is not None:
         return [int(task.state), to_wire(blocked)]
@@ -144,7 +143,7 @@ def _purge(entry: Entry, id: bytes) -> list[Any]:
     if task.state not in ENDS:
         return [
             int(task.state),
-            to_wire(InvalidState(f"a {task.state.name.lower()} task cannot be purged: cancel it first")),
+            to_wire(InvalidState(stored_text.NOT_PURGEABLE.format(state=task.state.name.lower()))),
         ]
     needed = undo.blocks_purge(entry.txn, task) or inputs.refusal(inputs.taker_round(entry.txn, task))
     if needed is not None:

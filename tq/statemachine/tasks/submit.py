@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import operator
 import struct
+from collections.abc import Callable
 from itertools import groupby
 from typing import Any, Final
 
@@ -37,6 +38,7 @@ from tq.model.task_spec import (
     parse,
     parse_plain,
 )  # fmt: skip
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.commands import Submit, SubmitGroups
 from tq.statemachine.limits import fairness, key_limits
@@ -85,7 +87,7 @@ def submit(entry: Entry, command: Submit) -> list[Item]:
     if plain is None:
         read = [_read(entry, raw) for raw in raws]
         if not raws or not all(isinstance(spec, Spec) and _weighed(spec) == _WEIGHED_DEFAULT for spec in read):
-            return _submit_general(entry, command, read)
+            return _submit_general(entry, _Overlay(entry.txn), command, read)
         plain = [spec[0] for spec in read], [(spec[1], spec[3], spec[4]) for spec in read]
     ids, kinds = plain
     txn = entry.txn
@@ -97,7 +99,7 @@ def submit(entry: Entry, command: Submit) -> list[Item]:
         or not has_room(entry, kinds)
         or not _is_free(entry, kinds)
     ):
-        return _submit_general(entry, command, [_read(entry, raw) for raw in raws])
+        return _submit_general(entry, _Overlay(txn), command, [_read(entry, raw) for raw in raws])
     _create_plain(entry, ids, kinds, raws)
     return [0] * len(ids)
 
@@ -212,7 +214,8 @@ def _new_task(entry: Entry, spec: Spec, spec_bytes: int) -> Task:
 class _Overlay:
     """What the batch will have created so far. ``made``: (spec, raw, state) by id."""
 
-    def __init__(self, txn: ReadTxn) -> None:
+    def __init__(self, txn: ReadTxn, reword: Callable[[str], str] = stored_text.reword) -> None:
+        self.reword = reword  # applied to each rejection that comes from ``stored_text``
         self.made: dict[bytes, tuple[Spec, bytes, State]] = {}
         self.by_key: dict[str, bytes] = {}
         self.by_unique: dict[str, bytes] = {}
@@ -245,8 +248,12 @@ def submit_groups(entry: Entry, command: SubmitGroups) -> list[list[Item]]:
     return [items, grouping.items]
 
 
-def _submit_general(entry: Entry, command: Submit, read: list[Spec | Item]) -> list[Item]:
-    overlay = _Overlay(entry.txn)
+def submit_undo(entry: Entry, raw: bytes) -> Item:
+    """Submit a compensation task. A rejection keeps its stored wording, because the caller may store it."""
+    return _submit_general(entry, _Overlay(entry.txn, reword=str), Submit([raw]), [_read(entry, raw)])[0]
+
+
+def _submit_general(entry: Entry, overlay: _Overlay, command: Submit, read: list[Spec | Item]) -> list[Item]:
     if any(isinstance(spec, Spec) and spec.depends_on for spec in read):
         items = _judge_graph(entry, overlay, command.specs, read)
     else:
@@ -261,7 +268,7 @@ def _submit_general(entry: Entry, command: Submit, read: list[Spec | Item]) -> l
 
 def _none_done(items: list[Item], led: set[int]) -> list[Item]:
     """Who was refused says why. led: places of those that only need one of these."""
-    error = to_wire(NotDone("nothing of this batch was done, because another item was refused"))
+    error = to_wire(NotDone("this item was not submitted because another item in the same atomic batch was rejected"))
     innocent = [int(SubmitOutcome.NOT_DONE), None, None, error]
     return [
         item if item and item[0] in _REFUSALS and place not in led else innocent for place, item in enumerate(items)
@@ -313,12 +320,12 @@ def _judge_graph(entry: Entry, overlay: _Overlay, raws: list[bytes], read: list[
     for id in order:
         if overlay.grouping is not None and id in wanted:
             if id in cycles:
-                overlay.grouping.refuse(id, _cycle(cycles[id]))
+                overlay.grouping.refuse(id, _cycle(overlay, cycles[id]))
             else:
                 overlay.grouping.judge(id)
             continue
         if id in cycles:
-            error = _cycle(cycles[id])
+            error = _cycle(overlay, cycles[id])
             references.blame(id, (id, error.message))
             for place in places[id]:
                 items[place] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
@@ -336,8 +343,9 @@ def _shown(cycle: list[bytes]) -> str:
     return " → ".join(ids if len(ids) <= CYCLE_SHOWN else [*ids[: CYCLE_SHOWN - 1], "…", ids[-1]])
 
 
-def _cycle(ids: list[bytes]) -> InvalidRequest:
-    return InvalidRequest("these tasks depend on each other: " + _shown(ids), detail={"field": "depends_on"})
+def _cycle(overlay: _Overlay, ids: list[bytes]) -> InvalidRequest:
+    message = overlay.reword(stored_text.DEPENDENCY_CYCLE.format(cycle=_shown(ids)))
+    return InvalidRequest(message, detail={"field": "depends_on"})
 
 
 def _invalid(message: str) -> Item:
@@ -351,16 +359,16 @@ def _judge(entry: Entry, overlay: _Overlay, spec: Spec | Item, raw: bytes) -> It
     state = _find_state(entry.txn, overlay, spec.id)
     if state is not None:
         if by_key is not None and by_key != spec.id:
-            return _conflict(state, spec.id, "the id and the idempotency key name different tasks")
+            return _conflict(state, spec.id, overlay.reword(stored_text.ID_AND_KEY_DIFFER))
         if _is_same(entry.txn, overlay, spec.id, spec, raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
-        return _conflict(state, spec.id, "this id is taken by a task with other content")
+        return _conflict(state, spec.id, overlay.reword(stored_text.ID_TAKEN))
     if by_key is not None:
         state = _find_state(entry.txn, overlay, by_key)
-        assert state is not None, f"an idempotency key names {by_key.hex()}, which does not exist"
+        assert state is not None, f"an idempotency key refers to task {by_key.hex()}, which does not exist"
         if _is_same(entry.txn, overlay, by_key, spec, b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), by_key, None]
-        return _conflict(state, by_key, "this idempotency key is taken by a task with other content")
+        return _conflict(state, by_key, overlay.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
     if spec.unique is not None:
         first = unique_ttl.holder(entry.txn, spec.unique[0], entry.time_ms)
         if first is not None and (state := _find_state(entry.txn, overlay, first)) is not None:
@@ -368,12 +376,12 @@ def _judge(entry: Entry, overlay: _Overlay, spec: Spec | Item, raw: bytes) -> It
         holder = _find_holder(entry.txn, overlay, spec.unique[0])
         if holder is not None:
             state = _find_state(entry.txn, overlay, holder)
-            assert state is not None, f"a unique key is held by {holder.hex()}, which does not exist"
+            assert state is not None, f"a unique key is held by task {holder.hex()}, which does not exist"
             return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
     if spec.depends_on:
         wrong = _wrong_edges(entry.txn, overlay, spec)
         if wrong is not None:
-            return _invalid(wrong)
+            return _invalid(overlay.reword(wrong))
     full = _full(entry, overlay, spec.queue)
     if full is not None:
         return full
@@ -385,20 +393,20 @@ def _judge(entry: Entry, overlay: _Overlay, spec: Spec | Item, raw: bytes) -> It
 
 def _wrong_edges(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | None:
     if overlay.edges + len(spec.depends_on) > limits.BATCH_EDGES_MAX:
-        return f"the tasks of this request have more than {limits.BATCH_EDGES_MAX:,} dependencies: submit them in parts"
+        return stored_text.TOO_MANY_DEPENDENCIES.format(count=f"{limits.BATCH_EDGES_MAX:,}")
     if overlay.refused is not None:
         overlay.led.add(overlay.place)
         overlay.references.blame(spec.id, overlay.refused)
         id, why = overlay.refused
-        return f"it depends on {id.hex()} of the same request, which was refused: {why}"
+        return f"the task depends on {id.hex()}, which was rejected in the same request: {why}"
     headers = txn.get_many(Table.TASKS, [parent for parent, _on in spec.depends_on])
     for parent, _on in spec.depends_on:
         if parent not in headers and _find_state(txn, overlay, parent) is None:
-            return f"it depends on task {parent.hex()}, which does not exist: submit that one first, or in the same request"
+            return stored_text.DEPENDENCY_UNKNOWN.format(id=parent.hex())
     for parent, _to in spec.inputs:
         is_new = parent in overlay.made or (overlay.grouping is not None and overlay.grouping.is_new(parent))
         if not is_new and is_gone(txn, parent):
-            return f"it takes the result of task {parent.hex()}, which is kept no longer"
+            return stored_text.INPUT_GONE.format(id=parent.hex())
     return None
 
 
@@ -503,7 +511,8 @@ def _full(entry: Entry, overlay: _Overlay, queue: str) -> Item | None:
     if length < bound[0]:
         return None
     error = QueueFull(
-        f"queue {queue!r} is full, {length} of {bound[0]}: submit again when workers have taken some, or raise its max_length",
+        f"queue {queue!r} is full ({length} of {bound[0]} tasks). Submit again when workers have started some of them, "
+        "or raise the queue's `max_length`",
         retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
         detail={"queue": queue, "length": length, "max_length": bound[0]},
     )
@@ -563,7 +572,7 @@ def _create(entry: Entry, spec: Spec, raw: bytes, member: Member | None = None) 
         begin(entry, task, spec.expires_in_ms, spec.deadline_ms, Event.SUBMIT, due, is_promise=spec.promise)
         if former is not None:
             replaced = load(entry, former)  # not before: the new one may have moved it in line
-            assert replaced is not None, f"task {former.hex()} waits, but is not there"
+            assert replaced is not None, f"debounced task {former.hex()} is missing from the store"
             inherit(entry, spec.id, replaced)
             to_end(entry, replaced, Event.CANCEL, State.CANCELLED, Reason.REPLACED)
 

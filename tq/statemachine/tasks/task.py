@@ -37,17 +37,17 @@ class Event(enum.Enum):
     DUE = "due"
     CLAIM = "claim"
     COMPLETE = "complete"
-    FAIL = "fail, time-out"
+    FAIL = "failure, timeout"
     RELEASE = "release, session closed"
     SNOOZE = "snooze"
-    FOLLOW = "left to other tasks"
-    WAIT = "wait"
-    ANSWER = "answer"
-    CRASH = "lease ran out"
+    FOLLOW = "delegate to other tasks"
+    WAIT = "suspend"
+    ANSWER = "promise completed"
+    CRASH = "lease expired"
     CANCEL = "cancel"
-    GRACE = "cancelled, grace over"
+    GRACE = "grace period over"
     EXPIRE = "expires_in passed"
-    DEADLINE = "deadline_ms passed"
+    DEADLINE = "deadline passed"
     DEPENDENCY = "last dependency met"
     UNMEETABLE = "dependency cannot be met"
     RETRY = "retry"
@@ -87,7 +87,7 @@ TRANSITIONS: Final[dict[tuple[State | None, Event], frozenset[State | None]]] = 
 
 def check(old: State | None, event: Event, new: State | None) -> None:
     """Stop the node if the table does not have this step."""
-    assert new in TRANSITIONS.get((old, event), ()), f"impossible transition: {old!r} at {event!r} to {new!r}"
+    assert new in TRANSITIONS.get((old, event), ()), f"invalid task transition from {old!r} to {new!r} on {event!r}"
 
 
 REASON_TEXTS: Final[dict[int, str | None]] = {
@@ -309,7 +309,9 @@ def unpack(id: bytes, raw: bytes) -> Task:
         task.attempts_max, task.stale, task.created, task.due, task.expires, task.deadline, task.timeout, task.grace,
         task.ready_index, task.ready_ordinal,
     ) = WHOLE.unpack_from(raw)  # fmt: skip
-    assert version == RECORD_VERSION, f"task {id.hex()} has record version {version}; this node knows {RECORD_VERSION}"
+    assert version == RECORD_VERSION, (
+        f"task {id.hex()} has record version {version}, but this node supports only {RECORD_VERSION}"
+    )
     task.state = _STATES[state]
     at = HEADER_BYTES
     task.limits = None

@@ -61,7 +61,7 @@ def load(entry: Entry, id: bytes) -> Task | None:
 def must_load(entry: Entry, id: bytes) -> Task:
     """One that something else in the state names."""
     task = load(entry, id)
-    assert task is not None, f"the state names task {id.hex()}, which is not there"
+    assert task is not None, f"task {id.hex()} is referenced but is missing from the store"
     return task
 
 
@@ -378,7 +378,7 @@ def _leave(entry: Entry, task: Task, *, is_granted: bool = False) -> None:
             key_limits.hide(entry, *key_limits.place_of(entry, task))
     elif state is State.SCHEDULED:
         found = txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due, task.id))
-        assert found, f"scheduled task {task.id.hex()} had no timer"
+        assert found, f"scheduled task {task.id.hex()} has no timer"
     elif state is State.RUNNING:
         _let_go(entry, task)
     elif state is State.WAITING:
@@ -393,7 +393,7 @@ def _let_go(entry: Entry, task: Task) -> None:
     """The grant is over."""
     txn = entry.txn
     found = txn.delete(Table.HELD, task.session + task.id)
-    assert found, f"running task {task.id.hex()} was not held"
+    assert found, f"running task {task.id.hex()} is not held by its session"
     entry.sessions[task.session].held -= 1
     entry.released.append((task.id, task.fence))
     if task.timeout:
@@ -408,7 +408,7 @@ def _let_go(entry: Entry, task: Task) -> None:
 def _leave_end(entry: Entry, task: Task) -> None:
     txn = entry.txn
     found = txn.delete(Table.ENDED, keys.pack_ended(task.state, task.ended, task.id))
-    assert found, f"ended task {task.id.hex()} was not among the ended"
+    assert found, f"task {task.id.hex()} is missing from the index of finished tasks"
     if task.flags & t.KEPT:
         txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.grace, task.id))
         task.flags &= ~t.KEPT

@@ -21,7 +21,7 @@ from typing import Any, Final
 import attrs
 
 from tq.model.enums import State
-from tq.statemachine import format_version
+from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import END_ERRORS, Timer
 from tq.statemachine.durable import step_log
@@ -150,7 +150,7 @@ def _read(txn: ReadTxn, id: bytes) -> Failure | None:
     task = t.unpack(id, raw)
     row = last_error(txn, task)
     if row is not None:
-        at_ms, error = row[4], row[7]
+        at_ms, error = row[4], stored_text.reword_error(row[7], task.timeout)
     elif task.state is State.DEAD and format_version.stored(txn) >= END_ERRORS:
         at_ms, error = task.ended, t.error_of_end(task)
     else:

@@ -38,7 +38,7 @@ _TIMES: Final = ("created_since_ms", "created_before_ms", "ended_since_ms", "end
 _FIELDS: Final = ("state", *_TEXTS, *_TIMES)
 
 STATE_NAMES: Final = {state.name.lower(): state for state in State}
-_STATE_BOUND: Final = f"must be of {', '.join(STATE_NAMES)}, or a group: {', '.join(GROUPS)}"
+_STATE_BOUND: Final = f"must be a state ({', '.join(STATE_NAMES)}) or a group of states ({', '.join(GROUPS)})"
 _PREFIX: Final = re.compile(r"[0-9a-f]{1,32}")
 _ID_TEXT: Final = re.compile(r"[0-9a-f]{32}")
 _NONE: Final = bytes(4)
@@ -71,7 +71,7 @@ class Filter:
         """Raises InvalidRequest, naming the field."""
         for field in fields:
             if field not in _FIELDS:
-                raise InvalidRequest.of("filter", field, f"a filter has {', '.join(_FIELDS)}")
+                raise InvalidRequest.of("filter", field, f"unknown filter field. The fields are {', '.join(_FIELDS)}")
         named = fields.get("state")
         states = None if named is None else _states_of(named if named.__class__ is list else [named])
         texts = {field: _text(field, fields.get(field)) for field in _TEXTS}
@@ -79,11 +79,11 @@ class Filter:
             text = texts[field]
             plain = None if text is None else text.replace("-", "").lower()
             if field == "id_prefix" and plain is not None and not _PREFIX.fullmatch(plain):
-                raise InvalidRequest.of("filter.id_prefix", text, "must be the first digits of an id, hexadecimal")
+                raise InvalidRequest.of("filter.id_prefix", text, "must be the first hexadecimal digits of a task ID")
             if plain is not None and (field == "id_prefix" or _ID_TEXT.fullmatch(plain)):
                 texts[field] = plain
         if texts["payload"] == "":
-            raise InvalidRequest.of("filter.payload", "", "must be a text, which is looked for")
+            raise InvalidRequest.of("filter.payload", "", "the text to search for must not be empty")
         times = {field: _time(field, fields.get(field)) for field in _TIMES}
         return cls(states, **texts, **times)  # type: ignore[arg-type]
 
@@ -299,22 +299,22 @@ def _states_of_numbers(numbers: Any) -> tuple[State, ...] | None:
     if numbers is None:
         return None
     if numbers.__class__ is not list or not numbers:
-        raise InvalidRequest.of("filter.states", numbers, "must be numbers of states")
+        raise InvalidRequest.of("filter.states", numbers, "must be a non-empty list of state numbers")
     for number in numbers:
         if number.__class__ is not int or not 0 <= number <= max(State):
-            raise InvalidRequest.of("filter.state", number, "is not the number of a state")
+            raise InvalidRequest.of("filter.state", number, "must be the number of a task state")
     return tuple(sorted({State(number) for number in numbers}))
 
 
 def _text(field: str, value: Any) -> str | None:
     if value is not None and value.__class__ is not str:
-        raise InvalidRequest.of(f"filter.{field}", value, "must be text")
+        raise InvalidRequest.of(f"filter.{field}", value, "must be a string")
     return value
 
 
 def _time(field: str, value: Any) -> int | None:
     if value is not None and not (value.__class__ is int and 0 <= value < 1 << 63):
-        raise InvalidRequest.of(f"filter.{field}", value, "must be a time in ms")
+        raise InvalidRequest.of(f"filter.{field}", value, "must be a timestamp in milliseconds")
     return value
 
 

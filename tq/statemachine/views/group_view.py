@@ -59,7 +59,7 @@ def group_members(
     if group.read(txn, id) is None:
         raise NotFound(f"there is no group {id.hex()}", detail={"purged": txn.get(Table.TOMBSTONES, id) is not None})
     if cursor is not None and len(cursor) != PLACE.size:
-        raise InvalidRequest.of("cursor", cursor, "is not a cursor of the members of a group")
+        raise InvalidRequest.of("cursor", cursor, "must come from the previous page of the group's members")
     found: list[dict[str, Any]] = []
     size = 0
     for place, member, is_step, _is_again in group.places(txn, id, cursor or b"", limit):
@@ -80,23 +80,32 @@ def explain_group(
     members = facts["members"]
     total, failed = found.total, found.failures
     if found.state is State.COMPLETED:
-        return f"completed: {total} of {total} members have" if total else "completed: it has no members", facts
+        return (
+            f"completed: {total} of {total} members succeeded" if total else "completed: the group has no members",
+            facts,
+        )
     if found.state is State.CANCELLED:
         return f"cancelled: {members['completed']} of {total} members completed", facts
     if found.reason == Reason.ABANDONED:
-        return "dead: it was left open, and nothing was added for too long; a retry takes it as it is", facts
+        return (
+            "dead: the group was left open for too long without new members; retry it to finish with the members it has",
+            facts,
+        )
     if found.state is State.DEAD:
         blamed = _to_blame(txn, found)
         first = facts["failed_members"] = [one for one in blamed if is_seen is None or is_seen(one[0])]
-        which = f"; the first is {_named(first[0])}" if first else ""
-        return f"dead: {failed} of {total} members did not complete{which}; a retry runs those again", facts
+        which = f"; the first failure is {_named(first[0])}" if first else ""
+        return f"dead: {failed} of {total} members did not complete{which}; retrying the group reruns them", facts
     ended = total - sum([found.counts[state] for state in group.LIVE])
-    far = f"running: {ended} of {total} members have ended, {failed} of them without success"
+    far = f"running: {ended} of {total} members finished" + (f", {failed} of them unsuccessfully" if failed else "")
     if found.live:
         first = facts["waits_for"] = _live(txn, found)
-        return far + (f"; it waits for {_named(first[0])}" if first else ""), facts
+        return far + (f"; waiting for {_named(first[0])}" if first else ""), facts
     left_ms = facts["given_up_in_ms"] = max(0, found.rings - now_ms)
-    return f"{far}; it is open, and given up in {left_ms // 1000} s unless something is added", facts
+    return (
+        f"{far}; the group is still open, and fails in {left_ms // 1000} s unless it is closed or gets new members",
+        facts,
+    )
 
 
 def _show(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:

@@ -21,7 +21,7 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     payloads therefore gets a shorter slice when the next tasks are large.
     """
     raw = txn.get(Table.JOBS, operation)
-    assert raw is not None, f"job {operation.hex()} is not unfinished"
+    assert raw is not None, f"bulk operation {operation.hex()} is not in progress"
     job = Job.load(raw)
     if not job.states_left or Filter.of_command(job.filter).payload is None:
         return limits.JOB_SLICE_TASKS

@@ -181,7 +181,9 @@ def _walk(wanted: Filter, cursor: bytes | None, oldest_first: bool) -> _Walk:
     if cursor is None:
         return _Walk(mark, b"")
     if cursor[:1] != bytes((mark,)) or len(cursor) != 1 + limits.ID_BYTES + (8 if by_end else 0):
-        raise InvalidRequest.of("cursor", cursor, "is not a cursor of a list with this filter and order")
+        raise InvalidRequest.of(
+            "cursor", cursor, "must come from the previous page of a list with the same filter and order"
+        )
     return _Walk(mark, cursor[1:])
 
 

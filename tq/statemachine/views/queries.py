@@ -200,7 +200,7 @@ def held(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
     for key, value in scan(txn, Table.HELD):
         id = key[16:]
         raw = txn.get(Table.TASKS, id)
-        assert raw is not None, f"held task {id.hex()} is not there"
+        assert raw is not None, f"leased task {id.hex()} is missing from the store"
         grace_ms = None
         if int.from_bytes(raw[2:4], "big") & t.CANCELLING:
             grace_ms = max(0, t.unpack(id, raw).grace - now_ms)
@@ -311,7 +311,7 @@ def _head_of_line(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, 
         return None, None, None
     key, id = found
     raw = txn.get(Table.TASKS, id)
-    assert raw is not None, f"ready task {id.hex()} is not there"
+    assert raw is not None, f"ready task {id.hex()} is missing from the store"
     type_ = feature_queues.type_of(keys.READY_PAIR.unpack_from(key)[1])
     return keys.U64.unpack_from(raw, t.DUE_AT)[0], type_, keys.after(key[: keys.READY_PAIR.size + 1])
 

@@ -12,6 +12,7 @@ from tq.model import cbor
 from tq.model.enums import ENDS, Reason, State
 from tq.model.task_options import CARRIED
 from tq.model.task_spec import ON_NAMES, carried, parse
+from tq.statemachine import stored_text
 from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.attempts.error_text import whole
 from tq.statemachine.queues.interning import find_name
@@ -136,7 +137,9 @@ def shown_bytes(shown: Mapping[str, Any]) -> int:
 
 def error_of(txn: ReadTxn, task: Task) -> list[str] | None:
     """That of the last attempt that failed; of a task that ended without one, why it did not complete."""
-    last = next((whole(row[7]) for row, _size in history.rows_back(txn, task) if row[7] is not None), None)
+    last = next(
+        (_display_error(task, row[7]) for row, _size in history.rows_back(txn, task) if row[7] is not None), None
+    )
     if last is not None or task.state not in ENDS or task.state is State.COMPLETED:
         return last
     return t.error_of_end(task)
@@ -152,7 +155,7 @@ def past(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
             "started_ms": started or None,
             "ended_ms": ended,
             "worker": worker or None,
-            "error": error and whole(error),
+            "error": error and _display_error(task, error),
             "times": times,
         }
         for what, fence, attempt, started, ended, worker, _, error, times in rows
@@ -172,6 +175,10 @@ def past(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
         )
         found.sort(key=lambda row: row["ended_ms"])  # stable: outcomes refused after the end stay behind it
     return found
+
+
+def _display_error(task: Task, stored_error: list[str]) -> list[str]:
+    return stored_text.reword_error(whole(stored_error), task.timeout)
 
 
 def names_of(txn: ReadTxn, task: Task) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from typing import Final
 
 from tq.model.enums import ENDS, State
 from tq.model.task_spec import parse
+from tq.statemachine import stored_text
 from tq.statemachine.limits import key_limits
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -59,7 +60,7 @@ class Waiting:
                 continue
             seen.add(here)
             if here in self.ids:
-                return f"{here.hex()} waits for it already"
+                return stored_text.ALREADY_WAITING.format(id=here.hex())
             if isinstance(item, Group):
                 left += [row.id for row in group.places(self._txn, here, b"", LOOKS_MAX)]
                 continue
@@ -68,7 +69,7 @@ class Waiting:
             key = parse(self._txn.get(Table.SPECS, here) or b"").order_key if item.flags & t.LIMITED else None
             holder = None if key is None else self.turn(item.queue, key)
             if holder is not None:
-                return f"{here.hex()} {has_turn(key, holder)}"
+                return _order_key_held(here, key, holder)
             if key is not None and item.limits is not None:  # it waits for who has the turn, too
                 first = key_limits.first_in_order(self._txn, item.limits.order)
                 left += [] if first is None else [first]
@@ -82,7 +83,7 @@ class Waiting:
             for _, other in self._txn.scan_back(Table.KEYS, line, keys.after(line), LOOKS_MAX):
                 if other != holder and (other in ids or self._is_in(other, ids)):
                     key = parse(self._txn.get(Table.SPECS, other) or b"").order_key
-                    return f"{other.hex()} {has_turn(key, holder)}"
+                    return _order_key_held(other, key, holder)
         return None
 
     def _is_in(self, task: bytes, ids: set[bytes]) -> bool:
@@ -100,11 +101,8 @@ class Waiting:
         )
 
 
-def has_turn(key: str | None, holder: bytes) -> str:
-    return (
-        f"has the order key {key!r} of task {holder.hex()}, which keeps it until all that it waits for has ended: "
-        "leave that key out there"
-    )
+def _order_key_held(id: bytes, key: str | None, holder: bytes) -> str:
+    return stored_text.ORDER_KEY_HELD.format(id=id.hex(), key=repr(key), holder=holder.hex())
 
 
 def _live(txn: ReadTxn, id: bytes) -> Task | Group | None:

@@ -17,6 +17,7 @@ from typing import Final
 
 from tq.model.enums import ENDS, EventKind, Outcome, State
 from tq.model.task_spec import ON_DONE
+from tq.statemachine import stored_text
 from tq.statemachine.apply_context import Entry
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import WORKFLOW_RULES
@@ -46,18 +47,15 @@ def refusal(entry: Entry, task: Task, id: bytes) -> tuple[str, str] | None:
     if load(entry, id) is None and group.load(entry, id) is None:
         return missing(id)
     if id == task.id:
-        return (
-            "InvalidState",
-            "the handler has left the task to itself: the unique or idempotency key of what it returned is its own",
-        )
+        return "InvalidState", stored_text.DELEGATED_TO_ITSELF
     circle = deadlocks.Waiting(entry.txn, task.id).circle(id)
     if circle is not None:
-        return "InvalidState", f"the handler has left the task to {id.hex()}, and it would wait for ever: {circle}"
+        return "InvalidState", stored_text.DELEGATION_DEADLOCK.format(id=id.hex(), deadlock=circle)
     return None
 
 
 def missing(id: bytes) -> tuple[str, str]:
-    return "NotFound", f"the handler has left the task to {id.hex()}, which is not there"
+    return "NotFound", stored_text.DELEGATE_MISSING.format(id=id.hex())
 
 
 def follow(entry: Entry, task: Task, id: bytes, to: str) -> None:

@@ -160,7 +160,7 @@ def deliver_news(entry: Entry, room: int) -> int:
 def _wait(entry: Entry, task: Task, event: Event, delay_ms: int | None) -> None:
     txn = entry.txn
     raw = txn.get(Table.KEYS, keys.parents(task.id))
-    assert raw is not None, f"task {task.id.hex()} has lost its edges"
+    assert raw is not None, f"task {task.id.hex()} has no dependency record"
     start_clocks(entry, task, None, TIMES.unpack_from(raw)[3] or None)
     to_waiting(entry, task, event)
     task.ready_index, task.ready_ordinal = entry.next_place()
@@ -171,7 +171,7 @@ def _wait(entry: Entry, task: Task, event: Event, delay_ms: int | None) -> None:
     found = outlook(txn, edges)
     if isinstance(found, tuple):
         (parent, on, state), why = found
-        assert state is not None, f"task {task.id.hex()} waits for {parent.hex()}, which does not exist"
+        assert state is not None, f"task {task.id.hex()} depends on {parent.hex()}, which does not exist"
         _skip(entry, task, Cause(parent, on, state), why)
     elif not found:
         _release(entry, task, delay_ms)
@@ -237,7 +237,7 @@ def _renew(entry: Entry, child: Task, parent: bytes, on: int, heir: bytes) -> bo
     """Write its edges anew. True: it had this one already."""
     txn = entry.txn
     raw = txn.get(Table.KEYS, keys.parents(child.id))
-    assert raw is not None, f"task {child.id.hex()} has lost its edges"
+    assert raw is not None, f"task {child.id.hex()} has no dependency record"
     former = edges_of(txn, child.id)
     edges = set(former) - {(parent, on)}
     is_double = (heir, on) in edges
@@ -288,7 +288,7 @@ def _release(entry: Entry, task: Task, delay_ms: int | None) -> None:
         go_on(entry, task)
         return
     raw = entry.txn.get(Table.KEYS, keys.parents(task.id))
-    assert raw is not None, f"task {task.id.hex()} has lost its edges"
+    assert raw is not None, f"task {task.id.hex()} has no dependency record"
     own_delay_ms, not_before_ms, expires_in_ms, _ = TIMES.unpack_from(raw)
     due = not_before_ms or entry.time_ms + own_delay_ms if delay_ms is None else entry.time_ms + delay_ms
     entry.txn.put(Table.KEYS, keys.skip_cause(task.id), b"")

@@ -24,6 +24,7 @@ from tq.errors import InvalidState
 from tq.model import cbor
 from tq.model.enums import ENDS, NO_FAILURE, Reason, State
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_NAMES, ON_SUCCESS
+from tq.statemachine import stored_text
 from tq.statemachine.durable import suspension_record, undo
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
@@ -198,11 +199,11 @@ def blocked(txn: ReadTxn, task: Task) -> InvalidState | None:
     if not isinstance(found, tuple):
         return None
     (parent, on, state), _reason = found
-    what = "is not known any more" if state is None else f"is {state.name.lower()}"
-    return InvalidState(
-        f"it would be skipped again: it depends on the {ON_NAMES[on]} of task {parent.hex()}, which {what}",
-        detail={"parent": parent.hex()},
-    )
+    if state is None:
+        message = stored_text.PARENT_UNKNOWN.format(on=ON_NAMES[on], id=parent.hex())
+    else:
+        message = stored_text.PARENT_UNMET.format(on=ON_NAMES[on], id=parent.hex(), state=state.name.lower())
+    return InvalidState(message, detail={"parent": parent.hex()})
 
 
 def rows_of_news(key: bytes, news: list[Any]) -> tuple[bytes, bytes]:

@@ -37,6 +37,7 @@ from tq.errors import InvalidState, TqError
 from tq.limits import BATCH_TASKS_MAX, ID_BYTES
 from tq.model import cbor
 from tq.model.enums import ENDS, NO_FAILURE, EventKind, State
+from tq.statemachine import stored_text
 from tq.statemachine.commands import WORKFLOW_RULES, Timer
 from tq.statemachine.results import NO_QUEUE, NO_TYPE
 from tq.statemachine.tasks.task import IN_GROUP, Member, Task
@@ -153,7 +154,7 @@ def load(entry: Entry, id: bytes) -> Group | None:
 def must_load(entry: Entry, id: bytes) -> Group:
     """One that something else in the state names."""
     found = load(entry, id)
-    assert found is not None, f"the state names group {id.hex()}, which is not there"
+    assert found is not None, f"group {id.hex()} is referenced but is missing from the store"
     return found
 
 
@@ -328,7 +329,7 @@ def cancel(entry: Entry, group: Group, grace_ms: int) -> None:
 def retry(entry: Entry, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
     """What failed begins anew."""
     if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failures):
-        return InvalidState(f"group {group.id.hex()} has no failed members")
+        return InvalidState(stored_text.GROUP_HAS_NO_FAILURES.format(id=group.id.hex()))
     group.retries += 1
     group.is_alone |= is_alone
     _have_done(entry, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
@@ -337,7 +338,7 @@ def retry(entry: Entry, group: Group, delay_ms: int, *, is_alone: bool = False) 
 
 def purge(entry: Entry, group: Group) -> TqError | None:
     if group.state not in ENDS:
-        return InvalidState(f"group {group.id.hex()} has not ended and cannot be purged: cancel it first")
+        return InvalidState(stored_text.GROUP_UNFINISHED.format(id=group.id.hex()))
     group.is_leaving = True
     _have_done(entry, group, PURGE, 0)
     return None

@@ -27,7 +27,7 @@ from tq.errors import InvalidState
 from tq.model import cbor
 from tq.model.enums import ENDS, State
 from tq.model.task_spec import Inputs
-from tq.statemachine import format_version
+from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts.feature_queues import REMEMBERING, TAKING
 from tq.statemachine.commands import WORKFLOW_RULES
 from tq.statemachine.durable import step_log, suspension_record
@@ -164,10 +164,7 @@ def refusal(taker: bytes | None) -> InvalidState | None:
     """Why a task or group cannot be purged."""
     if taker is None:
         return None
-    return InvalidState(
-        f"its result is for task {taker.hex()}: it is kept until that one has completed, or was purged itself",
-        detail={"task": taker.hex()},
-    )
+    return InvalidState(stored_text.RESULT_NEEDED.format(id=taker.hex()), detail={"task": taker.hex()})
 
 
 def kept_since(txn: ReadTxn, task: Task) -> int:

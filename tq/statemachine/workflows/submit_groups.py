@@ -26,7 +26,7 @@ from tq.statemachine.tasks.id_resolution import References
 from tq.statemachine.tasks.task import Member, Task
 from tq.statemachine.tasks.transitions import load, must_load, save
 from tq.statemachine.workflows import dependency_edges, group
-from tq.statemachine.workflows.deadlocks import LOOKS_MAX, Waiting, has_turn
+from tq.statemachine.workflows.deadlocks import LOOKS_MAX, Waiting
 from tq.statemachine.workflows.group import Group
 from tq.store import keys
 from tq.store.tables import Table
@@ -90,18 +90,22 @@ class Grouping:
             if by is not None and wanted.id == by[0]:
                 home = self._home_of(by[0])
                 if home is None:
-                    self.items[place] = _refused(InvalidState(f"task {by[0].hex()} is in no group"))
+                    self.items[place] = _refused(
+                        InvalidState(f"task {by[0].hex()} cannot add members to its group: it is not in a group")
+                    )
                     continue
                 wanted = wanted._replace(id=home)
             twice = not named.isdisjoint(wanted.named) or len(set(wanted.named)) < len(wanted.named)
             named.update(wanted.named)
             if wanted.id in specs or wanted.id in self.wanted:
                 self.items[place] = _refused(
-                    InvalidRequest(f"two things in this request have the id {wanted.id.hex()}")
+                    InvalidRequest(f"the ID {wanted.id.hex()} is used by more than one task or group in this request")
                 )
             elif twice:
                 self.items[place] = _refused(
-                    InvalidRequest("a task or group of this request is named twice: each is in one group at most")
+                    InvalidRequest(
+                        "this request lists a task or group as a member twice. Each can belong to only one group"
+                    )
                 )
             else:
                 self.wanted[wanted.id] = wanted
@@ -125,7 +129,7 @@ class Grouping:
         refused = self._references.refused(self.wanted[id].named)
         if refused is not None:
             self._references.blame(id, refused)
-            self.refuse(id, InvalidRequest(f"its member {refused[0].hex()} was refused: {refused[1]}"))
+            self.refuse(id, InvalidRequest(f"group member {refused[0].hex()} was rejected: {refused[1]}"))
             self.led.add(self._places[id])
             return
         try:
@@ -147,12 +151,12 @@ class Grouping:
             if gone is not None:
                 return self._purged(wanted, meant, *cbor.loads(gone)[:2])
             if entry.txn.get(Table.TASKS, id) is not None:
-                raise Conflict(f"the id {id.hex()} is taken by a task")
+                raise Conflict(f"cannot create group {id.hex()}: a task already has this ID")
             if wanted.name is None:
                 raise NotFound(f"there is no group {id.hex()}", detail={"purged": False})
             check_name("groups.name", wanted.name)
         elif wanted.name not in (None, found.name):
-            raise Conflict(f"the id {id.hex()} is taken by the group {found.name!r}")
+            raise Conflict(f"cannot create group {id.hex()}: the group {found.name!r} already has this ID")
         steps = set(wanted.steps)
         new: dict[bytes, bool] = {}
         known: set[bytes] = set()  # calls that mean a member which was there before
@@ -190,7 +194,9 @@ class Grouping:
     def _meant(self, named: bytes) -> bytes:
         meant = self._references.get(named)
         if meant is None:
-            raise InvalidRequest(f"its member {named.hex()} is neither a task nor a group of this request")
+            raise InvalidRequest(
+                f"group member {named.hex()} must be a task or group that is submitted in the same request"
+            )
         heir = self._references.resolve(named)
         return meant if heir == meant or self._home_of(meant) is not None else heir
 
@@ -202,7 +208,7 @@ class Grouping:
             content != group.content_hash(wanted.name) if wanted.name is not None else not group.is_of_group(content)
         )
         if is_other or any(one in self._made or self.is_new(one) for one in meant.values()):
-            raise Conflict(f"the id {wanted.id.hex()} is taken by something that has ended and was purged")
+            raise Conflict(f"cannot submit group {wanted.id.hex()}: its ID belongs to a task or group that was purged")
         return SubmitOutcome.DUPLICATE, State(state), wanted.id
 
     def _home(self, id: bytes, named: bytes, found: Group | None) -> bytes | None:
@@ -220,15 +226,18 @@ class Grouping:
             if found is None or _can_never_wait(task):
                 return None
             raise Conflict(
-                f"its member {named.hex()} means a task that waits for others: that can only join a new group"
+                f"group member {named.hex()} duplicates an existing task that has dependencies. Such a task can join "
+                "only a new group"
             )
         if inner is not None:
-            raise Conflict(f"its member {named.hex()} is a group that exists: one joins another only when it is made")
+            raise Conflict(
+                f"group member {named.hex()} is an existing group. A group can be nested only when it is created"
+            )
         if task is not None:
-            raise Conflict(f"its member {named.hex()} means a task that exists, in another queue")
+            raise Conflict(f"group member {named.hex()} duplicates an existing task in a different queue")
         if found is not None:
             return found.id
-        raise Conflict(f"its member {named.hex()} means a task that has ended and was purged")
+        raise Conflict(f"group member {named.hex()} duplicates a task that was purged")
 
     def _other(
         self, wanted: Wanted, meant: dict[bytes, bytes], homes: set[bytes], new: dict[bytes, bool]
@@ -243,25 +252,34 @@ class Grouping:
             or found.name != wanted.name
             or found.rows != len(set(meant.values()))
         ):
-            raise Conflict("some of its members are in another group already")
+            raise Conflict(
+                f"cannot submit group {wanted.id.hex()}: some of its members already belong to another group"
+            )
         return SubmitOutcome.DUPLICATE, found.state, found.id
 
     def _check_addition(self, found: Group, new: Iterable[bytes]) -> None:
         id = found.id.hex()
         if self._grown not in (None, found.id):
-            raise InvalidRequest("a request can add members to one group only that was there before")
+            raise InvalidRequest(
+                "a request can add members to only one existing group. Send one request for each group"
+            )
         self._grown = found.id
         if found.is_cancelled:
-            raise InvalidState(f"group {id} was cancelled and takes no more members")
+            raise InvalidState(f"cannot add members to group {id}: it was cancelled")
         if self._by is not None and not self._adder_runs():
-            raise InvalidState(f"group {id} gets nothing from an attempt that is over")
+            raise InvalidState(
+                f"cannot add members to group {id}: the attempt that is adding them is no longer running"
+            )
         if not found.open_ms and not self._is_inside(found):
-            raise InvalidState(f"group {id} is closed: only a task of it may add members, while it runs")
+            raise InvalidState(
+                f"cannot add members to group {id}: it is closed, so only its own running tasks can add members"
+            )
         self._check_turns(found.id, new)
         waiting = self._may_wait(found.id, new)
         if waiting is not None:
             raise InvalidRequest(
-                f"a new member of group {id} depends on {waiting.hex()}, which may itself wait for the group",
+                f"cannot add a member to group {id}: it depends on {waiting.hex()}, which may be waiting for the group. "
+                "That could cause a deadlock",
                 detail={"field": "depends_on"},
             )
 
@@ -273,7 +291,10 @@ class Grouping:
             assert around is not None
             holder = around.turn(self._entry.queues.numbers.get(spec.queue), spec.order_key)
             if holder is not None:
-                raise InvalidRequest(f"a new member of group {id.hex()} {has_turn(spec.order_key, holder)}")
+                raise InvalidRequest(
+                    f"cannot add a member with order key {spec.order_key!r} to group {id.hex()}: task {holder.hex()} holds "
+                    "that key until the group finishes, which would cause a deadlock. Remove the member's `order_key`"
+                )
 
     def _home_of(self, id: bytes) -> bytes | None:
         task = load(self._entry, id)
@@ -320,15 +341,17 @@ class Grouping:
 
     def _check_bounds(self, found: Group | None, new: Sized, queues: set[str], height: int) -> None:
         if (0 if found is None else sum(found.counts) + found.others) + len(new) > limits.GROUP_MEMBERS_MAX:
-            raise InvalidRequest(f"a group has at most {limits.GROUP_MEMBERS_MAX:,} members")
+            raise InvalidRequest(
+                f"a group can have at most {limits.GROUP_MEMBERS_MAX:,} members. Split it into several groups"
+            )
         if height + (0 if found is None else found.depth) > limits.GROUP_DEPTH_MAX:
-            raise InvalidRequest(f"groups stand in each other at most {limits.GROUP_DEPTH_MAX} deep")
+            raise InvalidRequest(f"groups can be nested at most {limits.GROUP_DEPTH_MAX} levels deep")
         around = [] if found is None else _around(self._entry, found)
         if (
             any(len(queues.union(outer.queues)) > limits.GROUP_QUEUES_MAX for outer in around)
             or len(queues) > limits.GROUP_QUEUES_MAX
         ):
-            raise InvalidRequest(f"the members of a group are in at most {limits.GROUP_QUEUES_MAX} queues")
+            raise InvalidRequest(f"a group's members can use at most {limits.GROUP_QUEUES_MAX} different queues")
 
     # ---- writing -----------------------------------------------------------------------------------------
 

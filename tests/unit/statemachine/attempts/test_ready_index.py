@@ -52,7 +52,7 @@ def test_taking_more_than_there_is_stops_the_node() -> None:
     txn = Driver().txn
     ready = Ready(txn, Counts(txn))
     ready.add((0, 0), 1, keys.READY_PLACE.pack(0, 1, 0))
-    with pytest.raises(AssertionError, match="fewer tasks ready"):
+    with pytest.raises(AssertionError, match="ready count"):
         ready.remove((0, 0), 2)
 
 

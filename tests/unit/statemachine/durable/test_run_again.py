@@ -104,10 +104,10 @@ def test_who_takes_over_what_can_be_undone_undoes_it_and_nobody_else() -> None:
         if how == "failed":
             ((_state, refused),) = d.do(c.Retry(d.operation(), [id_of(1)]))
             assert "taken over" in refused[1]
-            assert "taken over" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+            assert f"run again as task {id_of(2).hex()}" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
         refusal = again(d, 3, 0)
         assert isinstance(refusal, InvalidState)
-        assert f"task {id_of(2).hex()} ran it again" in refusal.message
+        assert f"task {id_of(2).hex()}" in refusal.message
         assert again(d, 3) == 2
 
 
@@ -125,11 +125,11 @@ def test_what_is_done_anew_is_undone_before() -> None:
     d = ended("failed", 0, 10, 11)
     refusal = again(d, 2, 0, 1)
     assert isinstance(refusal, InvalidState)
-    assert "cancel it" in refusal.message
+    assert "Cancel" in refusal.message
     d.do(c.Cancel([id_of(1)], 0))
     refusal = again(d, 2, 0, 1)
     assert isinstance(refusal, InvalidState)
-    assert "first step that has an undo" in refusal.message
+    assert "`undo`" in refusal.message
     assert again(d, 2, 0) == 0, "it waits for that"
     assert run(d) == [11, 10, 2]
 
@@ -142,7 +142,7 @@ def test_a_full_queue_of_undos_holds_it_up() -> None:
     e.do(c.Cancel([id_of(1)], 0))
     refusal = again(e, 2)
     assert isinstance(refusal, InvalidState)
-    assert "after that" in refusal.message
+    assert "being compensated" in refusal.message
     assert again(d, 2) == 0
     assert run(d) == [10, 2]
 
@@ -213,7 +213,7 @@ def test_what_it_does_anew_is_not_undone_later_for_who_ran_it_again_before() -> 
     again(d, 2, 0)
     refusal = again(d, 3)
     assert isinstance(refusal, InvalidState), "it is under way"
-    assert f"task {id_of(2).hex()} ran it again" in refusal.message
+    assert f"task {id_of(2).hex()}" in refusal.message
     ((id, fence),) = d.claim()
     d.fail(id, fence)
     again(d, 4, 0, of=2)
@@ -221,7 +221,7 @@ def test_what_it_does_anew_is_not_undone_later_for_who_ran_it_again_before() -> 
     d.fail(id, fence)
     refusal = again(d, 3)
     assert isinstance(refusal, InvalidState), "it can be retried for a day"
-    assert f"task {id_of(4).hex()} ran it again" in refusal.message
+    assert f"task {id_of(4).hex()}" in refusal.message
     d.do(c.Cancel([id_of(4)], 0))
     assert again(d, 3) == 0, "when that is undone"
     assert run(d) == [10, 3]

@@ -57,10 +57,10 @@ def test_who_asks_is_warned_before_the_bound() -> None:
     remember(d, fence, 0, *[b"a"] * 999)
     for first in range(999, 7_999, 1_000):
         remember(d, fence, first, *[b"a"] * 1_000)
-    assert "remembers" not in queries.explain(d.txn, id_of(1), START_MS, None)[0]
+    assert "step history" not in queries.explain(d.txn, id_of(1), START_MS, None)[0]
     remember(d, fence, 7_999, b"a")
     why, _facts = queries.explain(d.txn, id_of(1), START_MS, None)
-    assert "it remembers 8,000 steps, waits and submits, and fails at 10,000" in why
+    assert all(part in why for part in ("step history", "8,000", "10,000"))
 
 
 def test_an_undo_that_cannot_be_one_is_refused_with_all_that_came_with_it() -> None:
@@ -164,7 +164,7 @@ def test_who_takes_results_and_remembers_needs_a_worker_that_knows_both() -> Non
         assert not d.machine.has_ready(["default"], ["echo"], known)
     assert d.machine.queue_name(queue) == "default"
     why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, {("default", "echo")})
-    assert "takes results of other tasks and goes on after steps" in why
+    assert all(part in why for part in ("results", "steps", "upgrade"))
     grant = granted(d)
     assert grant[INPUTS_AT][0] == ["x"]
     assert [row for _time_ms, row in grant[MEMORY_AT][1]] == [b"row"]

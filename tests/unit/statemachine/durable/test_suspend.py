@@ -154,7 +154,7 @@ def test_a_circle_is_refused(is_further: bool) -> None:
     d.submit(2, depends_on=((id_of(1), ON_DONE),))
     wait(d, 1, fence, id_of(9), id_of(2), until_ms=d.now_ms + HOUR, is_further=is_further)
     assert (d.state(1), d.show(1)["reason"]) == ("dead", "futile")
-    assert d.show(1)["error"][1] == f"the function would wait for ever: {id_of(2).hex()} waits for it already"
+    assert f"deadlock: {id_of(2).hex()}" in d.show(1)["error"][1]
 
 
 @pytest.mark.parametrize("ahead", [0, 300])
@@ -165,7 +165,7 @@ def test_a_child_with_its_order_key_is_refused(ahead: int) -> None:
     d.submit(ids[-1], order_key="ana")
     wait(d, 1, fence, *map(id_of, ids))
     assert d.state(1) == "dead"
-    assert f"{id_of(ids[-1]).hex()} has the order key 'ana'" in d.show(1)["error"][1]
+    assert f"{id_of(ids[-1]).hex()} needs the order key 'ana'" in d.show(1)["error"][1]
 
 
 def test_it_keeps_its_keys_but_takes_no_room() -> None:

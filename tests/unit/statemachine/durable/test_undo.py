@@ -95,7 +95,7 @@ def test_an_attempt_that_was_cut_off_has_a_lease_to_notice() -> None:
     d.do(c.Cancel([id_of(1)], 0))
     assert there(d, 10) == [], "nor does a cancel take it away"
     ((_state, refused),) = d.do(c.Purge(d.operation(), [id_of(1)]))
-    assert "purge it after that" in refused[1]
+    assert "being compensated" in refused[1]
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
     assert there(d, 10) == [10]
@@ -137,7 +137,7 @@ def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
         d.report(id_of(1), fence, Outcome.FAIL, [["E", "m", "t"], False, 0])
     assert (d.state(1), there(d, 10)) == ("dead", [])
     ((_state, refused),) = d.do(c.Purge(d.operation(), [id_of(1)]))
-    assert "cancel it" in refused[1]
+    assert "Cancel" in refused[1]
     assert d.do(c.Retry(d.operation(), [id_of(1)])) == [[2, None]]
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) is None
     ((_id, fence),) = d.claim()
@@ -153,19 +153,17 @@ def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
     d.advance(Timer.UNDO)
     assert there(d, 10) == [10]
     ((_state, refused),) = d.do(c.Retry(d.operation(), [id_of(1)]))
-    assert "new task" in refused[1]
+    assert "`tq run-again`" in refused[1]
 
 
 def test_a_cancel_of_a_dead_task_begins_at_once() -> None:
     d, fence = running(10, retry=ONCE)
     d.fail(id_of(1), fence)
     assert (d.state(1), there(d, 10)) == ("dead", [])
-    assert "undone in 1 d, unless it is retried" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+    assert "compensated in 1 d" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
     d.do(c.Cancel([id_of(1)], 0))
     assert (d.state(1), there(d, 10)) == ("dead", [10])
-    assert queries.explain(d.txn, id_of(1), d.now_ms, None)[0].endswith(
-        "; what it did is undone by other tasks; last error: E: m"
-    )
+    assert queries.explain(d.txn, id_of(1), d.now_ms, None)[0].endswith("has started; last error: E: m")
     d.do(c.Cancel([id_of(1)], 0))
     assert run(d) == [10]
 
@@ -219,11 +217,9 @@ def test_a_full_queue_holds_them_up_in_their_order(monkeypatch: pytest.MonkeyPat
     d.do(c.QueueSet(d.operation(), "default", "ana", [["max_length", 1]]))
     d.fail(id_of(1), fence, permanent=True)
     assert there(d, 10, 11, 12) == [12]
-    held_up = (
-        "undone by other tasks, of which the next one, 'echo', waits for room in queue 'default', which is full, 1 of 1"
-    )
+    held_up = "queue 'default' is full (1 of 1"
     assert held_up in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
-    assert "waits for room in its queue" in queries.explain(d.txn, id_of(1), d.now_ms, None, lambda _id: False)[0]
+    assert "in its queue" in queries.explain(d.txn, id_of(1), d.now_ms, None, lambda _id: False)[0]
     d.restart()
     ran = []
     for _ in range(3):
@@ -245,7 +241,7 @@ def test_what_is_refused_for_good_is_told_and_the_next_one_follows(
         d.do(c.DependentsStep())
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) is None
     why, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
-    assert "but 'echo' was refused, which would have undone a step: this id is taken" in why
+    assert "'echo' was rejected and will not run: this ID" in why
     assert [(id[-1], type_) for id, type_, _why in facts["refused_undos"]] == [(12, "echo"), (1, "echo")]
     assert run(d) == [13, 11, 10], "one after the other, also over a gap"
     d.do(c.Purge(d.operation(), [id_of(13), id_of(11), id_of(10), id_of(1)]))
@@ -259,7 +255,7 @@ def test_no_room_for_names_holds_them_up(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(limits, "NAMES_MAX", 1)
     d.fail(id_of(1), fence, permanent=True)
     assert there(d, 10, 11) == []
-    assert "waits for room for it in queue 'default'" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+    assert "capacity in queue 'default'" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
     monkeypatch.undo()
     d.now_ms += 1_000
     d.advance(Timer.UNDO)

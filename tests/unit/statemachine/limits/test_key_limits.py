@@ -22,9 +22,8 @@ def opened(**settings: Any) -> Driver:
     return d
 
 
-def why(d: Driver, n: int) -> tuple[str, Any]:
-    text, facts = queries.explain(d.txn, id_of(n), d.now_ms, None)
-    return text, facts.get("limit")
+def blocking_limit(d: Driver, n: int) -> Any:
+    return queries.explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
 
 
 def ready(d: Driver) -> int:
@@ -111,18 +110,9 @@ def test_what_holds_a_task_up_is_named() -> None:
     d.submit(5, 6, rate_key=("r", "1/m"))
     assert len(d.claim(10)) == 3
     one, three = id_of(1), id_of(3)
-    assert why(d, 2) == (
-        f"pending: concurrency key 'k': 1 of at most 1 run, such as task {one.hex()}; the end of one makes room",
-        {"name": "concurrency_key", "value": "k", "most": 1, "running": 1, "held_by": [one]},
-    )
-    assert why(d, 4) == (
-        f"pending: order key 'o': it waits for the end of task {three.hex()}, which is running",
-        {"name": "order_key", "value": "o", "held_by": [three]},
-    )
-    assert why(d, 6) == (
-        "pending: rate key 'r': at most 1/m start; the next one may start in 1 min",
-        {"name": "rate_key", "value": "r", "rate": "1/m", "opens_in_ms": 60_000},
-    )
+    assert blocking_limit(d, 2) == {"name": "concurrency_key", "value": "k", "most": 1, "running": 1, "held_by": [one]}
+    assert blocking_limit(d, 4) == {"name": "order_key", "value": "o", "held_by": [three]}
+    assert blocking_limit(d, 6) == {"name": "rate_key", "value": "r", "rate": "1/m", "opens_in_ms": 60_000}
 
 
 def test_nothing_is_left_of_keys_that_nobody_has() -> None:

@@ -27,8 +27,8 @@ def limit(d: Driver, **settings: Any) -> dict[tuple[int, int], int]:
     return applied.ready
 
 
-def why(d: Driver, n: int) -> str:
-    return queries.explain(d.txn, id_of(n), d.now_ms, None)[0]
+def blocking_limit(d: Driver, n: int) -> Any:
+    return queries.explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
 
 
 def test_who_waits_is_woken_for_what_may_start() -> None:
@@ -39,7 +39,7 @@ def test_who_waits_is_woken_for_what_may_start() -> None:
     assert d.machine.free(0) == 2
     (first, second) = d.claim(5)
     assert not d.machine.has_ready(["default"], ["echo"])
-    assert why(d, 3) == "pending: queue 'default' runs 2 of at most 2 at once; the end of one makes room"
+    assert blocking_limit(d, 3) == {"name": "concurrency", "value": 2, "running": 2}
     applied = d.apply(c.Report(b"s" * 16, [[*first, 0, ["t", b""]]], 0))
     assert applied.ready == {(0, 0): 1}
     assert d.apply(c.LeasesExpire([list(second)])).ready == {(0, 0): 2}
@@ -53,7 +53,7 @@ def test_nothing_is_written_while_a_limit_holds() -> None:
     due = queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings)
     assert due == START_MS + 100
     assert not d.machine.has_ready(["default"], ["echo"])
-    assert why(d, 2) == "pending: queue 'default' starts at most 10/s; the next one may start in 100 ms"
+    assert blocking_limit(d, 2) == {"name": "rate", "value": "10/s", "opens_in_ms": 100}
     digest = d.digest()
     assert d.claim(2) == []
     assert d.digest() == digest

@@ -76,7 +76,7 @@ def test_a_reason_can_be_shown(reason: Any) -> None:
 
 def test_a_reason_goes_with_a_pause() -> None:
     for paused in ([], [["paused", False]], [["paused", None]]):
-        with pytest.raises(InvalidRequest, match="paused = true"):
+        with pytest.raises(InvalidRequest, match=r"reason is 'why'.*pause"):
             change(*paused, ["reason", "why"])
     assert change(["paused", False], ["reason", None]) == DEFAULT
 

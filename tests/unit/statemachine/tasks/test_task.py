@@ -87,7 +87,7 @@ def test_check_stops_at_what_the_table_lacks(old: State | None, event: Event) ->
         if new in TRANSITIONS.get((old, event), ()):
             check(old, event, new)
         else:
-            with pytest.raises(AssertionError, match="impossible transition"):
+            with pytest.raises(AssertionError, match="invalid task transition"):
                 check(old, event, new)
 
 

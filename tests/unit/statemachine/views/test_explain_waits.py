@@ -27,16 +27,16 @@ def test_what_a_function_waits_for() -> None:
         d.now_ms += HOUR
         return why(d, 1)
 
-    asked = f"waiting for the answer to 'allowed' in queue 'support', for 1 h now: task {id_of(2).hex()}"
+    asked = f"waiting for promise {id_of(2).hex()} ('allowed' in queue 'support', created 1 h ago)"
     assert wait(id_of(2), id_of(3)) == f"{asked}, and for 1 more"
     assert explain(d.txn, id_of(1), d.now_ms, None)[1]["question"] == id_of(2)
-    assert why(d, 2) == "waiting for an answer, for 1 h now"
+    assert "promise was created 1 h ago" in why(d, 2)
     d.do(c.Settle(id_of(3), [int(Outcome.COMPLETE), ["", b""]], "ana"))
     asked = asked.replace("1 h", "2 h")
-    assert wait(id_of(2), until_ms=d.now_ms + 3 * HOUR) == f"{asked}; it goes on in 2 h in any case"
+    assert wait(id_of(2), until_ms=d.now_ms + 3 * HOUR) == f"{asked}; it resumes in 2 h at the latest"
     d.now_ms += 2 * HOUR
     d.advance(c.Timer.WAKE)
-    assert wait(until_ms=d.now_ms + 53 * HOUR) == "waiting: its function sleeps for another 2 d 4 h"
+    assert wait(until_ms=d.now_ms + 53 * HOUR) == "waiting: sleeping for another 2 d 4 h"
 
 
 def test_who_has_answered() -> None:
@@ -44,5 +44,5 @@ def test_who_has_answered() -> None:
     d.submit(1, 2, type="allowed", promise=True)
     d.do(c.Settle(id_of(1), [int(Outcome.COMPLETE), ["", b""]], "ana"))
     d.do(c.Settle(id_of(2), [int(Outcome.FAIL), ["", "nobody is here", ""]], "ana"))
-    assert why(d, 1) == "completed: answered by ana"
-    assert why(d, 2) == "dead: there will be no answer; last error: nobody is here"
+    assert why(d, 1) == "completed: ana completed this promise"
+    assert why(d, 2) == "dead: this promise was completed with an error; last error: nobody is here"

@@ -81,15 +81,15 @@ def test_the_id_stands_in_the_spec() -> None:
 @pytest.mark.parametrize(
     ("n", "words"),
     [
-        (0, "first in line of type 'echo' in queue 'default'"),
-        (1, "behind 1 of type 'echo' in queue 'default'"),
-        (2, "asked to start later; due in 1 s"),
+        (0, "next task of type 'echo' in queue 'default'"),
+        (1, "behind 1 task of type 'echo' in queue 'default'"),
+        (2, "due in 1 s"),
         (3, "running on worker for 11 ms (attempt 1 of 5)"),
         (4, "completed by worker in attempt 1"),
-        (5, "cancelled before it was started"),
-        (6, "expired: no worker had started it when its time for that, expires_in, was over"),
-        (7, "dead: attempt 1 failed, and no other one is made; last error: E: m"),
-        (8, "no worker is connected that runs type 'echo' from queue 'other'"),
+        (5, "before it started"),
+        (6, "`expires_in`"),
+        (7, "not be retried; last error: E: m"),
+        (8, "no connected worker runs type 'echo' from queue 'other'"),
     ],
 )
 def test_explanations(n: int, words: str) -> None:
@@ -108,11 +108,9 @@ def test_explanations_of_what_failed_snoozed_and_is_being_cancelled() -> None:
     d.report(*two, Outcome.SNOOZE, 500)
     d.do(c.Cancel([id_of(3)], 2_500))
     said = [queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
-    assert "attempt 1 of 5 failed and the next one waits" in said[0]
-    assert (
-        "put it off, as its handler asked, or for a worker with another version of the code; due in 500 ms" in said[1]
-    )
-    assert "a cancel was asked for, its grace ends in 2.5 s" in said[2]
+    assert "attempt 1 of 5 failed" in said[0]
+    assert all(part in said[1] for part in ("snoozed", "due in 500 ms"))
+    assert all(part in said[2] for part in ("grace period", "2.5 s"))
 
 
 def test_explanations_of_ends_say_how_far_it_had_come() -> None:
@@ -131,17 +129,17 @@ def test_explanations_of_ends_say_how_far_it_had_come() -> None:
     d.advance(Timer.DEADLINE)
     d.advance(Timer.GRACE)
     assert {n: queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3, 4, 5, 6)} == {
-        1: "dead: its deadline passed before it was started",
-        2: "dead: its deadline passed while attempt 1 of 5 ran on worker",
+        1: "dead: its deadline passed before it started",
+        2: "dead: its deadline passed while attempt 1 of 5 was running on worker",
         3: "dead: its deadline passed after 1 of 5 attempts; last error: E: m",
-        4: "dead: its deadline passed while attempt 1 of 5 ran on worker",
+        4: "dead: its deadline passed while attempt 1 of 5 was running on worker",
         5: "dead: its only attempt failed; last error: E: m",
-        6: "cancelled while attempt 1 of 5 ran on worker",
+        6: "cancelled while attempt 1 of 5 was running on worker",
     }
     assert d.do(c.Retry(d.operation(), [id_of(6)]))
     d.now_ms += 1
     d.do(c.Cancel([id_of(6)], 10))
-    assert queries.explain(d.txn, id_of(6), d.now_ms, None)[0] == "cancelled before it was started"
+    assert queries.explain(d.txn, id_of(6), d.now_ms, None)[0] == "cancelled before it started"
 
 
 @pytest.mark.parametrize(
@@ -156,7 +154,7 @@ def test_lengths_of_time_are_said_as_people_say_them(ms: int, said: str) -> None
     d.submit(1, delay_ms=ms or 1)
     d.now_ms += 0 if ms else 1
     why = queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
-    assert why == f"scheduled: it was asked to start later; {f'due in {said}' if ms else 'due now'}"
+    assert why.endswith(f"; due in {said}" if ms else "; due now")
 
 
 def test_the_place_in_a_line_counts_all_before_it() -> None:

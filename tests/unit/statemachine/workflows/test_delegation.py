@@ -34,10 +34,8 @@ def test_it_runs_again_with_their_result_alone() -> None:
     d = Driver()
     followed(d)
     why, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
-    assert (why, facts["waits_for"]) == (
-        f"waiting for the end of task {id_of(2).hex()}, which is pending",
-        [[id_of(2), "done", "pending"]],
-    )
+    assert facts["waits_for"] == [[id_of(2), "done", "pending"]]
+    assert f"{id_of(2).hex()} to finish" in why
     ((id, fence),) = d.claim()
     d.complete(id, fence, b"two")
     applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).answers[0]
@@ -240,7 +238,7 @@ def test_it_cannot_wait_for_its_own_turn() -> None:
     ((id, fence),) = d.claim()
     specs = [Spec(id_of(2), "echo", b"", order_key="ana"), Spec(id_of(3), "echo", b"", depends_on=((id_of(2), 0),))]
     d.do(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(3)], [id_of(2)]]], None))
-    assert f"{id_of(2).hex()} has the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
+    assert f"{id_of(2).hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
     assert (d.state(1), d.state(2)) == ("dead", "pending")
 
 
@@ -269,7 +267,7 @@ def test_it_is_found_who_needs_its_turn_in_a_large_group() -> None:
     specs = [Spec(one, "echo", b"", order_key=f"key {n % 100}" if n != 150 else "ana") for n, one in enumerate(ids)]
     inner, outer = [b"i" * 16, "inner", None, ids, []], [GROUP, "all", None, [b"i" * 16], []]
     d.do(c.SubmitGroups(list(map(encode, specs)), [inner, outer], None))
-    assert f"{ids[150].hex()} has the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
+    assert f"{ids[150].hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
 
 
 def test_a_member_cannot_need_the_turn_of_who_waits_for_its_group() -> None:
@@ -291,12 +289,12 @@ def test_it_cannot_wait_for_who_waits_for_it() -> None:
     d.open(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
-    assert "left the task to itself" in left_to(d, id, fence, id)
+    assert "to itself" in left_to(d, id, fence, id)
     d.submit(2, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(3, depends_on=((id, 0),))
     d.submit(4, depends_on=((id_of(3), 0),))
-    assert "waits for it already" in left_to(d, id, fence, id_of(4))
+    assert "already waiting" in left_to(d, id, fence, id_of(4))
 
 
 def test_the_turn_of_one_that_waits_for_it_counts_too() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from typing import Any
 
 import pytest
@@ -39,7 +40,8 @@ def test_a_task_with_many_children_tells_them_in_slices_and_in_order() -> None:
     d.do(Cancel([id_of(1)], 0))
     assert d.machine.tasks["skipped"] == limits.DEPENDENTS_SLICE
     why, facts = queries.explain(d.txn, id_of(1_102), d.now_ms, None)
-    assert (why, facts["ahead"]) == ("waiting: all that it depends on has ended; 100 are told so before it", 100)
+    assert (facts["state"], facts["waits_for"], facts["ahead"]) == ("waiting", [], 100)
+    assert "100 ahead" in why
 
     d.do(Cancel([id_of(1_102)], 0))  # it can still be reached
     d.do(Retry(b"o" * 16, [id_of(1)]))  # and the verdict holds, until those that were skipped are taken along
@@ -93,7 +95,7 @@ def test_too_many_edges_in_a_request_are_refused() -> None:
 def test_a_cycle_is_named() -> None:
     (first, *_) = Driver().do(Submit([child(1, 2), child(2, 3), child(3, 1)]))
     cycle = " → ".join(id_of(n).hex() for n in (1, 2, 3, 1))
-    assert first[3][1] == f"these tasks depend on each other: {cycle}"
+    assert first[3][1].endswith(f"cycle: {cycle}")
 
 
 def test_the_order_of_a_batch() -> None:
@@ -114,12 +116,10 @@ def test_what_is_explained() -> None:
     def why(number: int) -> str:
         return queries.explain(d.txn, id_of(number), d.now_ms, None)[0]
 
-    assert why(2) == f"waiting for the success of task {one}, which is pending"
-    assert why(3) == f"waiting for the success of task {one}, which is pending, and for 1 more"
+    assert f"{one} to succeed" in why(2)
+    assert why(3) == f"{why(2)}, and for 1 more"
     d.do(Cancel([id_of(2)], 0))
-    assert why(3) == (
-        f"skipped: it depends on the success of task {two}, which is cancelled; a retry of that one takes it along"
-    )
+    assert re.fullmatch(f"skipped: .*{two} to succeed.*cancelled; retry.*", why(3))
     assert d.state(4) == "pending"
     d.do(Purge(b"o" * 16, [id_of(2), id_of(3)]))
     assert queries.get_task(d.txn, id_of(4), 0)["depends_on"] == [[id_of(3), "failure"]]

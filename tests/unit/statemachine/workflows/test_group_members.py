@@ -50,5 +50,5 @@ def test_the_one_is_named_that_failed_not_one_that_was_skipped_because_of_it() -
     d.do(c.Cancel([id_of(9)], 0))
     d.fail(*d.claim()[0], permanent=True)
     why, facts = queries.explain(d.txn, GROUP, d.now_ms, None)
-    assert f"the first is {id_of(2).hex()}, which is dead" in why
+    assert id_of(2).hex() in why
     assert facts["failed_members"] == [[id_of(2), "dead"], [id_of(9), "cancelled"]]

@@ -126,8 +126,8 @@ def test_pages_of_members_are_in_the_order_of_submission() -> None:
     ("name", "bound", "why"),
     [
         ("GROUP_MEMBERS_MAX", 1, "at most 1 members"),
-        ("GROUP_DEPTH_MAX", 1, "at most 1 deep"),
-        ("GROUP_QUEUES_MAX", 1, "in at most 1 queues"),
+        ("GROUP_DEPTH_MAX", 1, "at most 1 levels"),
+        ("GROUP_QUEUES_MAX", 1, "at most 1 different queues"),
     ],
 )
 def test_bounds(monkeypatch: pytest.MonkeyPatch, name: str, bound: int, why: str) -> None:
@@ -164,9 +164,9 @@ def test_a_running_member_adds_to_its_own_group() -> None:
 
     assert add(1, own) == GROUP
     assert queries.get_task(d.txn, GROUP, 0)["open"] is True
-    assert "is in no group" in add(2, other)
+    assert "not in a group" in add(2, other)
     d.complete(*own)
-    assert "an attempt that is over" in add(2, own)
+    assert "no longer running" in add(2, own)
     assert add(1, own) == GROUP, "what was sent again was done"
 
 
@@ -190,7 +190,7 @@ def test_later_members_may_depend_on_what_earlier_ones_do(end: str | None) -> No
         _ = d.complete(*parent) if end == "completed" else d.fail(*parent, permanent=True)
         assert d.state(2) == end
     assert add(5, 2) is None
-    assert "may itself wait for the group" in add(6, 3)
+    assert "deadlock" in add(6, 3)
 
 
 def shown(d: Driver, group_id: bytes) -> list[tuple[bytes, str]]:

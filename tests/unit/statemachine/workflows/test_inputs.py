@@ -68,14 +68,12 @@ def test_old_workers_do_not_get_it_and_explain_says_so() -> None:
     d.submit(3)
     assert [id for id, _fence in d.claim(9)] == [id_of(3)]
     why, facts = queries.explain(d.txn, id_of(2), d.now_ms, queries.worked(d.txn))
-    assert (
-        why == "pending: it takes results of other tasks, which no connected worker for type 'echo' can do: upgrade one"
-    )
+    assert "upgrade" in why
     assert facts["has_worker"] is False
     d.open(b"n" * 16, types=("echo", Feature.INPUTS))
     d.submit(4, 5)
-    why, _facts = queries.explain(d.txn, id_of(5), d.now_ms, queries.worked(d.txn))
-    assert why == "pending: in line behind 2 of type 'echo' in queue 'default'"
+    _why, facts = queries.explain(d.txn, id_of(5), d.now_ms, queries.worked(d.txn))
+    assert (facts["has_worker"], facts["ahead"]) == (True, 2)
     assert [id for id, _fence in d.claim(9, session=b"n" * 16)] == [id_of(2), id_of(4), id_of(5)]
 
 
