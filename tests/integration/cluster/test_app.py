@@ -200,7 +200,7 @@ def test_other_ends() -> None:
     handle = elsewhere.submit([])
     with pytest.raises(WaitTimeout):
         handle.result(0.05)
-    assert "no worker is connected" in handle.explain().why
+    assert "no connected worker" in handle.explain().why
     with handle.events(timeout=WAIT_S) as events:
         assert handle.cancel() == "cancelled"
         assert next(events).kind == "cancelled"

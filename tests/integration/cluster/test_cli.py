@@ -231,10 +231,10 @@ def test_explain_in_every_state(shared_broker: Broker, worker: Process, client: 
     wanted = {
         running: ("running on w1", f"tq cancel {running}"),
         cancelled: ("cancelled", "tq retry"),
-        client.submit("nobody", queue=queue).id: ("no worker is connected", f"tq worker MODULE --queues {queue}"),
-        client.submit("echo", queue=queue, delay=600).id: ("asked to start later", "runs by itself"),
+        client.submit("nobody", queue=queue).id: ("no connected worker", f"tq worker MODULE --queues {queue}"),
+        client.submit("echo", queue=queue, delay=600).id: ("delayed", "runs by itself"),
         client.submit("send", queue=f"{queue}-paused").id: ("the provider is down", f"tq queues resume {queue}-paused"),
-        client.submit("fail", b"no luck", retry=later).id: ("the next one waits", "attempt 1 failed on w1"),
+        client.submit("fail", b"no luck", retry=later).id: ("will be retried", "attempt 1 failed on w1"),
         client.submit("fail", b"no luck", retry=again).id: ("its only attempt failed", "Failed: no luck"),
         client.submit("fail", b"fatal: never").id: ("no retry can help", "before the error above is fixed"),
         client.submit("echo").id: ("completed by w1", "shows its result"),
@@ -267,7 +267,7 @@ def test_explain_while_a_cancel_waits_for_its_handler(ground: Ground) -> None:
         assert len(session.claim(1, 5)) == 1
         assert client.cancel(id, grace=30) == "cancelling"
         said = explained(broker.address, id)
-    assert "a cancel was asked for" in said
+    assert "cancellation was requested" in said
     assert "after its grace the task is cancelled" in said
 
 

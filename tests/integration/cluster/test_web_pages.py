@@ -436,7 +436,7 @@ def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Groun
     page.locator(".needs li", has_text="print").get_by_role("link", name="See").click()
     page.get_by_role("link", name="Pending").click()
     page.get_by_role("link", name="label", exact=True).click()
-    assert "no worker is connected that runs type 'label'" in page.inner_text(".why")
+    assert "no connected worker runs type 'label'" in page.inner_text(".why")
     assert "tq worker MODULE --queues print" in page.inner_text(".next")
 
     page.get_by_role("link", name="Overview", exact=True).click()

@@ -788,12 +788,12 @@ def test_each_node_knows_whether_there_is_a_worker():
     worker.submit(1)
     for talk in talks:
         told = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
-        assert "no worker is connected" in told.why
+        assert "no connected worker" in told.why
         assert told.facts["has_worker"] is False
     worker.register()
     for talk in talks:
         told = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
-        assert "first in line" in told.why
+        assert "the next task" in told.why
         assert told.facts["has_worker"] is True
 
 

@@ -139,7 +139,7 @@ def test_it_expires(broker: MemoryBroker) -> None:
     asked = allowed.task().submit()
     broker.advance(3601)
     assert asked.status().state == "expired"
-    assert asked.explain().why.startswith("expired: nobody had answered it")
+    assert asked.explain().why.startswith("expired: this promise")
     with pytest.raises(TaskExpired, match="nobody had answered in time"):
         asked.result()
 

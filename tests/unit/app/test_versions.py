@@ -109,4 +109,4 @@ def test_why_no_other_attempt_is_made() -> None:
         broker.run(app)
         handle = charge.submit()
         broker.run_until_done()
-        assert "no other one is made: CardRefused is not in retry_on; last error: " in handle.explain().why
+        assert "not be retried: CardRefused is not in retry_on; last error: " in handle.explain().why

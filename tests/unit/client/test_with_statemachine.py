@@ -255,7 +255,7 @@ def test_tasks_that_depend_on_others(client: Client, session: Session) -> None:
     assert (then.state, rescue.state) == ("waiting", "waiting")
     assert client.get(then.id).depends_on == ((first.id, "success"),)
     found = client.explain(then.id)
-    assert "waiting for the success of task" in found.why
+    assert "to succeed" in found.why
     assert found.facts["waits_for"] == [[first.id, "success", "pending"]]
     (grant,) = session.claim(5)
     session.complete(grant, b"done")

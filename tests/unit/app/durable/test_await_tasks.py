@@ -595,7 +595,7 @@ async def takes_what_names_others(**options: str) -> int:
 def test_an_id_or_key_of_another_task_is_a_conflict(broker: MemoryBroker, options: Any) -> None:
     add.options(**options).submit(3, 4)
     handle = takes_what_names_others.submit(**options)
-    with pytest.raises(TaskFailed, match="is taken by a task with other content"):
+    with pytest.raises(TaskFailed, match="already belongs to a task"):
         handle.result(timeout=3_600)
 
 
@@ -617,7 +617,7 @@ def test_an_id_of_another_task_is_a_conflict_in_a_batch(broker: MemoryBroker, *,
     taken, known = (str(uuid.UUID(int=number)) for number in (7, 8))
     add.options(id=taken).submit(3, 4)
     add.options(id=known, headers={"trace": "1"}).submit(1, 2)
-    with pytest.raises(TaskFailed, match="taken by a task with other content"):
+    with pytest.raises(TaskFailed, match="already belongs to a task"):
         submits_many_with_an_id.submit(taken, atomic=atomic).result(timeout=100)
     assert submits_many_with_an_id.submit(known, atomic=atomic).result(timeout=100) == ["duplicate"]
 
@@ -625,7 +625,7 @@ def test_an_id_of_another_task_is_a_conflict_in_a_batch(broker: MemoryBroker, *,
 def test_a_member_of_another_group_is_a_conflict(broker: MemoryBroker) -> None:
     id = str(uuid.UUID(int=7))
     group([add.options(id=id).task(1, 2)]).submit()
-    with pytest.raises(TaskFailed, match="in another group already"):
+    with pytest.raises(TaskFailed, match="another group"):
         takes_a_member_of_others.submit(id).result(timeout=3_600)
 
 

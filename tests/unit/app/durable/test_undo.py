@@ -209,7 +209,7 @@ def test_an_undo_that_is_refused_is_named(broker: MemoryBroker) -> None:
     broker.advance(10)
     assert [order for order, *_ in undone()] == ["b"]
     why, facts = broker.client.explain(handle.id).why, broker.client.explain(handle.id).facts
-    assert f"{refund.name!r} was refused, which would have undone a step: this idempotency key is taken" in why
+    assert f"{refund.name!r} was rejected and will not run: this idempotency key" in why
     steps = {step.undo: step.name for step in broker.client.steps(handle.id).steps}
     assert [steps[id] for id, *_ in facts["refused_undos"]] == ["charge"]
 

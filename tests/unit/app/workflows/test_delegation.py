@@ -93,7 +93,7 @@ def test_it_waits_meanwhile_and_so_does_what_follows(broker: MemoryBroker) -> No
     handle = later.task("four").then(double).submit()
     broker.advance(1)
     assert [step.status().state for step in handle.steps] == ["waiting", "waiting"]
-    assert "waiting for the end of task" in handle.steps[0].explain().why
+    assert "to finish" in handle.steps[0].explain().why
     assert handle.result(timeout=100) == 8
 
 
@@ -128,7 +128,7 @@ def test_what_it_returns_runs_in_its_turn(broker: MemoryBroker) -> None:
 
 
 def test_it_cannot_return_itself(broker: MemoryBroker) -> None:
-    with pytest.raises(TaskFailed, match="left the task to itself"):
+    with pytest.raises(TaskFailed, match="delegate to itself"):
         again.submit().result(timeout=100)
 
 

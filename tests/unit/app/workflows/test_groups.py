@@ -315,7 +315,7 @@ def test_a_task_adds_to_its_own_group(broker: MemoryBroker) -> None:
     handle = group([spreading.task(2), half.task(8)]).submit()
     assert handle.results() == [2, 4, 1, 1, 0, 0, 0, 0]
     alone = spreading.submit(1)
-    with pytest.raises(TaskFailed, match="is in no group"):
+    with pytest.raises(TaskFailed, match="not in a group"):
         alone.result()
 
 

@@ -57,7 +57,7 @@ def test_it_is_refused_only_when_a_search_has_found_none(world):
     assert (refused[0], other) == (SubmitOutcome.INVALID, 0)
     error = from_wire(refused[3])
     assert isinstance(error, InvalidRequest)
-    assert f"{MOST} names of queues" in error.message
+    assert f"{MOST} queue names" in error.message
 
 
 def test_others_do_not_wait_for_it(world):

@@ -63,7 +63,7 @@ def test_create_writes_the_file_and_may_be_run_again(client: Any, tmp_path: Path
     assert client.list_keys() == before
     assert file.read_text().strip() == key.text
     other = run(client, *typed, str(file), "--role", "viewer")
-    assert (other.exit_code, "other rights" in other.stderr) == (1, True)
+    assert (other.exit_code, "different permissions" in other.stderr) == (1, True)
 
 
 def test_without_a_file_the_key_is_all_of_standard_output(client: Any) -> None:
@@ -125,7 +125,7 @@ def test_list_revoke_and_audit(client: Any) -> None:
     ("typed", "why"),
     [
         (["--role", "boss"], "must be app"), (["--rate", "500/m"], "500/s"), (["--expires", "soon"], "--expires"),
-        (["--queue", "a*b"], "at the end only"),
+        (["--queue", "a*b"], "only at the end"),
     ],
 )  # fmt: skip
 def test_what_is_wrong_is_said_in_the_words_of_who_typed_it(client: Any, typed: list[str], why: str) -> None:

@@ -59,7 +59,7 @@ def test_what_is_done_to_all(client: Client, session: Session) -> None:
         client.purge(book.id)
     with pytest.raises(InvalidState):
         client.retry(book.id)
-    assert "0 of 3 members have ended" in client.explain(book.id).why
+    assert "0 of 3 members finished" in client.explain(book.id).why
     assert client.cancel(book.id, wait=1) == "cancelled"
     assert {task.state for task in client.group_members(book.id).tasks} == {"cancelled"}
     assert client.retry(book.id) == "running"
@@ -100,7 +100,7 @@ def test_what_is_wrong_is_said(client: Client) -> None:
     task = echo()
     with pytest.raises(InvalidRequest, match="GroupSpec"):
         client.submit_groups([task], [])
-    with pytest.raises(BatchRefused, match="neither a task nor a group of this request") as caught:
+    with pytest.raises(BatchRefused, match="in the same request") as caught:
         client.submit_groups([task], [GroupSpec(uuid4(), [uuid4()], name="g")])
     assert [item.outcome for item in caught.value.items] == ["not_done", "invalid"]
     with pytest.raises(BatchRefused, match="there is no group"):

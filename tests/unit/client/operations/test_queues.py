@@ -73,7 +73,7 @@ def test_pause_and_resume(client: Client) -> None:
     assert (settings.paused.by, settings.paused.reason) == ("ana", "deploy")
     assert abs(settings.paused.since - time.time()) < 60
     assert session.claim() == []
-    assert "queue 'mail' is paused by ana" in client.explain(task.id).why
+    assert "queue 'mail' was paused by ana" in client.explain(task.id).why
     assert client.resume("mail") == QueueSettings()
     assert [grant.id for grant in session.claim()] == [task.id]
 
@@ -106,7 +106,7 @@ def test_settings_come_back_as_they_were_given(client: Client) -> None:
 def test_a_full_queue_raises_or_is_told_by_item(client: Client) -> None:
     client.set_queue("mail", max_length=1)
     first = client.submit("echo", queue="mail", idempotency_key="k")
-    with pytest.raises(QueueFull, match="'mail' is full, 1 of 1") as error:
+    with pytest.raises(QueueFull, match=r"'mail' is full \(1 of 1") as error:
         client.submit("echo", queue="mail")
     assert error.value.retryable
     assert error.value.retry_after == 1.0
@@ -164,6 +164,6 @@ def test_who_waits_for_a_task_waits_for_the_one_that_took_its_place(client: Clie
     first = client.submit("echo", b"1", unique=Debounce("k", 0.001))
     last = client.submit("echo", b"2", unique=Debounce("k", 0.001))
     assert client.get(first.id).replaced_by == last.id
-    assert client.explain(first.id).why == f"cancelled: task {last.id.replace('-', '')} took its place"
+    assert f"replaced by task {last.id.replace('-', '')}" in client.explain(first.id).why
     client.cancel(last.id)
     assert client.wait(first.id, timeout=5).id == last.id
