@@ -122,7 +122,7 @@ async def test_a_pass_that_fails_now_ends_it_whoever_swallows_that(broker, autoj
             raise OSError("a bug")
 
     broker.on_entry = apply
-    with pytest.RaisesGroup(pytest.RaisesExc(InternalError, match="a pass of Raft failed")):
+    with pytest.RaisesGroup(pytest.RaisesExc(InternalError, match="Raft pass failed")):
         async with trio.open_nursery() as nursery:
             start(nursery, broker)
             await settle()

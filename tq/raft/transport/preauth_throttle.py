@@ -73,7 +73,7 @@ class Strangers:
         finally:
             self._waiting.pop(turn, None)
         if trio.current_time() - came_s >= WAIT_S:
-            raise Backpressure("too many unauthenticated connections are waiting. Retry shortly", retry_after=1)
+            raise Backpressure("too many connections are arriving that do not authenticate", retry_after=1)
 
     async def _give_turns(self) -> None:
         while self._waiting:

@@ -142,7 +142,7 @@ class PeerTransport:
                 if visit is None:
                     is_away = True
                     sock.close()
-                    self._tell_end(address, "too many unauthenticated connections are arriving")
+                    self._tell_end(address, "too many connections are arriving that do not authenticate")
                 else:
                     nursery.start_soon(self._serve, sock, address, patience, visit)
             if is_away:

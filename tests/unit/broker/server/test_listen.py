@@ -237,7 +237,7 @@ async def test_without_hello_a_connection_ends(autojump_clock):
     async with running() as run:
         client = await run.connect(hello=False)
         began = trio.current_time()
-        with pytest.raises(BrokerUnavailable, match="within 10 s: nothing came"):
+        with pytest.raises(BrokerUnavailable, match=r"within 10 s.*sent nothing"):
             await client.answer(None)
         await client.until_closed()
         assert trio.current_time() - began == pytest.approx(limits.HELLO_TIMEOUT_MS / 1000, abs=1)

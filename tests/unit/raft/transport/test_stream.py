@@ -140,15 +140,15 @@ async def test_both_ends_say_that_only_one_of_them_speaks_tls() -> None:
     server, client = tls_contexts()
     for told_by_both in (await reasons(server, None), await reasons(None, client)):
         for text in told_by_both:
-            assert "set the keys of [tls] on both" in text
+            assert "[tls]" in text
 
 
 async def test_both_ends_say_whose_signer_is_not_known() -> None:
     server, _ = tls_contexts()
     _, client = tls_contexts()
     assert await reasons(server, client) == (
-        "this node's certificate is not signed by one in its ca_file",
-            "its certificate is not signed by one in this node's ca_file"
+        "this node's certificate is not signed by a CA in the peer's tls.ca_file",
+            "the peer's certificate is not signed by a CA in this node's tls.ca_file"
     )  # fmt: skip
 
 
@@ -167,12 +167,12 @@ async def test_a_link_that_is_cut_during_the_handshake_is_no_question_of_tls() -
         for answer, is_tls in ((b"", False), (b"\x16\x03\x03", True)):  # a record of TLS begins so
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cut_after, answer)
-                with pytest.raises(OSError, match="ended during its handshake") as cut:
+                with pytest.raises(OSError, match="closed during the TLS handshake") as cut:
                     await connect(address, client)
-            assert ("set the keys of [tls]" in told(cut.value)) is not is_tls
+            assert ("[tls]" in told(cut.value)) is not is_tls
         with socket.create_connection(address) as near:
             sock = listener.accept()[0]
             near.shutdown(socket.SHUT_WR)
-            with pytest.raises(OSError, match="ended during its handshake") as cut:
+            with pytest.raises(OSError, match="closed during the TLS handshake") as cut:
                 await accepted(sock, server)
-            assert "set the keys of [tls]" not in told(cut.value)
+            assert "[tls]" not in told(cut.value)

@@ -161,7 +161,7 @@ async def test_a_refusal_is_told_to_who_dialed(pair: tuple[Peer, Peer]) -> None:
     two.judge = lambda ident: Rejection(f"{ident.node_id} has another data directory")
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
         with trio.fail_after(30):
-            while to_two.statistics()["n2"]["reason"] != "the peer refused: n1 has another data directory":
+            while to_two.statistics()["n2"]["reason"] != "the peer rejected this node: n1 has another data directory":
                 await trio.lowlevel.checkpoint()
 
 
