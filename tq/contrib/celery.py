@@ -81,16 +81,20 @@ _CANVAS: Final = frozenset({"Signature", "chain", "chord", "chunks", "group"})
 
 
 _INSTEAD: Final = {
-    "link": "use a chain: task.s(...) | next.s()", "shared_task": "use @app.task", "rate_limit": "use tq queues set QUEUE --rate",
-    "base": "use worker middleware", "control": "use tq workers and tq list",
-    "link_error": "call .on_error(handler.si(...)) on the signature, chain, group or chord",
-    "conf": "give Celery(...) what it takes; instead of task_always_eager use tq.testing.inline(app)",
-    "apply": "call it as a function, or use tq.testing.inline(app)", "autodiscover_tasks": "name the modules to tq worker",
-}  # fmt: skip
+    "link": "Use a chain instead: `task.s(...) | next.s()`",
+    "shared_task": "Use `@app.task` instead",
+    "rate_limit": "Set a rate limit on the queue with `tq queues set QUEUE --rate RATE`",
+    "base": "Use worker middleware instead",
+    "control": "Use `tq workers` and `tq list` instead",
+    "link_error": "Call `.on_error(handler.si(...))` on the signature, chain, group or chord",
+    "conf": "Pass settings as arguments to `Celery(...)`. Instead of task_always_eager, use `tq.testing.inline(app)`",
+    "apply": "Call the task as a function, or use `tq.testing.inline(app)`",
+    "autodiscover_tasks": "Import your task modules in the module that you pass to `tq worker`",
+}
 
 
 def _instead(name: str) -> str:
-    return _INSTEAD.get(name, "leave it out, or write this task with tq.App")
+    return _INSTEAD.get(name, "Remove it, or port this code to `tq.App`")
 
 
 class NotHere(Unsupported, AttributeError):
@@ -105,7 +109,7 @@ class Shaped:
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
             raise AttributeError(name)
-        raise NotHere(f"{self._theirs} has {name!r}, but tq does not: {_instead(name)}")
+        raise NotHere(f"tq.contrib.celery does not support `{self._theirs}.{name}`. {_instead(name)}")
 
 
 if TYPE_CHECKING:
@@ -122,7 +126,7 @@ if not TYPE_CHECKING:  # who checks types is told by them
 
             return getattr(celery_canvas, name)
         if name in _OF_THEIR_MODULE:
-            raise ImportError(f"celery has {name!r}, but tq does not: {_instead(name)}")
+            raise ImportError(f"tq.contrib.celery does not support `celery.{name}`. {_instead(name)}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
@@ -170,13 +174,16 @@ class Celery(Shaped, Shared):
         priorities: Literal["rabbitmq", "redis"] = "rabbitmq",
     ) -> None:
         if priorities not in PRIORITY_STEP:
-            raise ConfigError(f'priorities={priorities!r}: use "rabbitmq", where 9 is first, or "redis", where 0 is')
+            raise ConfigError(
+                f'invalid priorities={priorities!r}. Use "rabbitmq" (priority 9 runs first) or "redis" (0 runs first)'
+            )
         if broker is not None and "://" in broker and not broker.startswith("tqs://"):
             raise ConfigError(
-                f"broker={broker!r}: tq has its own brokers; give their addresses, for example 127.0.0.1:7379"
+                f"broker={broker!r} is not a tq broker address. Pass the addresses of tq's own brokers, such as "
+                '"127.0.0.1:7379"'
             )
         if backend is not None:
-            raise ConfigError(f"backend={backend!r}: the brokers keep results; leave it out")
+            raise ConfigError(f"backend={backend!r} is not supported, because tq's brokers store results. Remove it")
         self.main = main
         self.priority_step = PRIORITY_STEP[priorities]
         self.stands_as = ""
@@ -258,7 +265,9 @@ class Celery(Shaped, Shared):
             NotFound: The app has no task with this name.
         """
         if name not in self.tasks:
-            raise NotFound(f"this app has no task {name!r}; it has {', '.join(sorted(self.tasks)) or 'none'}")
+            raise NotFound(
+                f"this app has no task {name!r}. Registered tasks: {', '.join(sorted(self.tasks)) or 'none'}"
+            )
         return self.tasks[name].apply_async(args, kwargs, **options)
 
     def AsyncResult(self, id: TaskId) -> AsyncResult:
@@ -276,7 +285,7 @@ class CeleryTask(Shaped, Shared):
     Calling it runs the function locally. Its ``tq`` attribute is the underlying ``tq.Task``.
     """
 
-    _theirs = "a task of Celery"
+    _theirs = "Task"
     __qualname__: str
     MaxRetriesExceededError = MaxRetriesExceededError
 
@@ -437,13 +446,13 @@ class CeleryTask(Shaped, Shared):
             kwargs, countdown = None, kwargs
         if args is not None or kwargs is not None or not throw:
             raise Unsupported(
-                "self.retry(): a retry always uses the task's own arguments and ends the attempt; submit a new task "
-                "for anything else"
+                "self.retry() does not support args=, kwargs= or throw=False: a retry always reuses the original "
+                "arguments and ends the attempt. To change the arguments, submit a new task"
             )
         if max_retries is not None and (self.max_retries is None or max_retries > self.max_retries):
             raise Unsupported(
-                f"self.retry(max_retries={max_retries}): the task has {self.max_retries}; raise it with "
-                "@app.task(max_retries=...)"
+                f"self.retry(max_retries={max_retries}) exceeds the task's own max_retries={self.max_retries}. "
+                "Raise that limit with `@app.task(max_retries=...)`"
             )
         wait_s = self.default_retry_delay if countdown is None else countdown
         if eta is not None:
@@ -456,7 +465,9 @@ class CeleryTask(Shaped, Shared):
             raise exc
         if request.called_directly:
             raise sys.exc_info()[1] or RetryAfter(wait_s, "the task was called directly, so it is not retried")
-        raise MaxRetriesExceededError(f"{self.name} was retried {request.retries} times")
+        raise MaxRetriesExceededError(
+            f"cannot retry {self.name} again: it has used all of its {request.retries} retries"
+        )
 
 
 class Request(Shaped):
@@ -472,7 +483,7 @@ class Request(Shaped):
             worker lost its lease on the task.
     """
 
-    _theirs = "a request of Celery"
+    _theirs = "Task.request"
 
     def __init__(self, context: Context | None, name: str = "") -> None:
         """Describe the attempt in ``context``. A direct call has no context and passes the task's ``name``."""
@@ -490,7 +501,7 @@ class Request(Shaped):
 class AsyncResult(Shaped):
     """A task handle with the interface of Celery's ``AsyncResult``. Its ``tq`` attribute is the ``TaskHandle``."""
 
-    _theirs = "a result of Celery"
+    _theirs = "AsyncResult"
 
     def __init__(self, app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> None:
         """Wrap ``handle``. ``before`` lists the earlier tasks of its chain, and defaults to those of the handle."""
@@ -678,7 +689,7 @@ def _retry(left: dict[str, Any], more: Mapping[str, Any]) -> Retry:
     retries = more.get("max_retries", left.pop("max_retries", RETRIES_DEFAULT))
     left.pop("max_retries", None)
     if retries is None:
-        raise Unsupported("max_retries=None: unlimited retries are not supported; give a number, for example 1000")
+        raise Unsupported("max_retries=None (unlimited retries) is not supported. Use a number such as 1000")
     delay_s = float(more.get("countdown", left.pop("default_retry_delay", RETRY_DELAY_DEFAULT)))
     left.pop("default_retry_delay", None)
     backoff, cap_s = left.pop("retry_backoff", False), float(left.pop("retry_backoff_max", BACKOFF_MAX_DEFAULT))
@@ -704,17 +715,19 @@ def _gives_up(options: Mapping[str, Any]) -> Callable[[BaseException], Any]:
 def _refuse(left: Mapping[str, Any]) -> None:
     for name, value in left.items():
         if name in _ALWAYS:
-            raise Unsupported(f"{name}={value!r}: it is {_ALWAYS[name]!r} in tq, and cannot be changed; leave it out")
-        raise Unsupported(f"{name}={value!r}: tq does not have this option; {_instead(name)}")
+            raise Unsupported(
+                f"{name}={value!r} is not supported: tq always uses {name}={_ALWAYS[name]!r}. Remove the option"
+            )
+        raise Unsupported(f"tq.contrib.celery does not support the option {name}={value!r}. {_instead(name)}")
 
 
 def _seconds_left(expires: float | datetime.datetime) -> float:
     if isinstance(expires, datetime.datetime):
-        raise Unsupported("expires must be a number of seconds from now, not a date")
+        raise Unsupported(f"expires={expires!r} is not supported. Pass a number of seconds from now, not a datetime")
     return float(expires)
 
 
 def _seconds_until(eta: datetime.datetime) -> float:
     if eta.tzinfo is None:
-        raise Unsupported(f"eta={eta!r} has no time zone: use an aware datetime, or countdown=")
+        raise Unsupported(f"eta={eta!r} has no time zone. Pass a timezone-aware datetime, or use countdown=")
     return max(0.0, (eta - datetime.datetime.now(eta.tzinfo)).total_seconds())

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 class Canvas(Shaped):
     """The base class of signatures, chains, groups and chords. Call one to submit it, or combine them with ``|``."""
 
-    _theirs = "a signature of Celery"
+    _theirs = "Signature"
 
     def __init__(self) -> None:
         self.errbacks: list[Signature] = []
@@ -51,7 +51,7 @@ class Canvas(Shaped):
         return flow
 
     def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        raise AssertionError(f"{type(self).__name__} makes nothing")
+        raise AssertionError(f"{type(self).__name__} must implement _flow()")
 
     def __or__(self, other: Canvas) -> Canvas:
         if not isinstance(other, Canvas):
@@ -70,7 +70,8 @@ class Canvas(Shaped):
         """
         if not isinstance(errback, Signature) or not errback.immutable:
             raise Unsupported(
-                "link_error() takes an immutable signature, handler.si(...): the handler finds the error in tq.current().parents"
+                "link_error() requires an immutable signature: `handler.si(...)`. The handler can read the error from "
+                "`tq.current().parents`"
             )
         self.errbacks.append(errback)
         return self
@@ -92,11 +93,12 @@ class Canvas(Shaped):
             submit_options(options, priority_step=0)  # Do not advise an option that signatures reject too.
             raise Unsupported(
                 f"a {type(self).__name__} does not accept {' or '.join(names)}. Set options on its signatures: "
-                f"task.s(...).set({', '.join(f'{name}=...' for name in names)})"
+                f"`task.s(...).set({', '.join(f'{name}=...' for name in names)})`"
             )
         if tuple(args or ()) or kwargs:
             raise Unsupported(
-                f"{type(self).__name__} takes no more arguments when it is called: give them to its signatures"
+                f"a {type(self).__name__} does not accept arguments when you submit it. Pass them to its signatures: "
+                "`task.s(...)`"
             )
         handle = self.flow().submit()
         return result_of(handle.app, handle)
@@ -195,7 +197,7 @@ class chord(Canvas):
 
     def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         if self.body is None:
-            raise InvalidRequest("a chord needs a body: chord(header, body), or chord(header)(body)")
+            raise InvalidRequest("a chord needs a body. Write `chord(header, body)` or `chord(header)(body)`")
         return self.body.flow(self.header.flow(before))
 
     def __call__(self, body: Canvas | None = None) -> Any:
@@ -224,7 +226,7 @@ def result_of(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any
 class GroupResult(AsyncResult):
     """A group handle with the interface of Celery's ``GroupResult``. Its ``tq`` attribute is the ``GroupHandle``."""
 
-    _theirs = "a result of a group of Celery"
+    _theirs = "GroupResult"
     tq: GroupHandle[Any]
 
     def get(self, timeout: float | None = None, propagate: bool = True) -> Any:
@@ -317,7 +319,7 @@ def _listed(given: tuple[Any, ...]) -> list[Canvas]:
     found = list(first) if first is not None and not isinstance(first, Canvas) else list(given)
     for one in found:
         if not isinstance(one, Canvas):
-            raise InvalidRequest.of("a part of the canvas", one, "must be a signature: task.s(...)")
+            raise InvalidRequest.of("a chain or group member", one, "must be a signature, such as `task.s(...)`")
     if not found:
-        raise InvalidRequest("a chain or a group has at least one task")
+        raise InvalidRequest("a chain or group cannot be empty. Pass at least one signature")
     return found

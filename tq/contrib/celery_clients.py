@@ -63,13 +63,13 @@ def parse(url: str) -> tuple[str, str | None]:
     for one in url.split(";"):
         scheme, mark, rest = one.partition("://")
         if not mark or scheme not in ("tq", "tqs"):
-            raise ConfigError(f"{hidden(url)!r} is no address of tq: write tq://host:7379, or tqs:// for TLS")
+            raise ConfigError(f"{hidden(url)!r} is not a tq URL. Use tq://host:7379, or tqs://host:7379 for TLS")
         who, _, where = rest.rpartition("@")
         where, slash, database = where.rstrip("/").partition("/")
         if slash:
             raise ConfigError(
-                f"tq has no databases as Redis has, and no virtual hosts: leave out the /{database}, and set"
-                " task_default_queue to a name of this app's own"
+                f"tq URLs do not support database numbers or virtual hosts. Remove /{database} from the URL. To keep "
+                "apps apart, give each app its own task_default_queue"
             )
         schemes.add(scheme)
         places.append(where)

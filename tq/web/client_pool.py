@@ -104,7 +104,11 @@ class Clients:
             if len(self._kept) >= CLIENTS_MAX or now_s - kept.used_s > IDLE_S:
                 self._drop(name, kept)
         if len(self._kept) >= CLIENTS_MAX:
-            raise Backpressure("too many callers with keys of their own are served now", retry_after=1)
+            raise Backpressure(
+                f"this web server is busy: all {CLIENTS_MAX} of its broker connections are in use by other callers. "
+                "Retry in a moment",
+                retry_after=1,
+            )
 
     def _drop(self, name: Name, kept: Kept) -> None:
         if self._kept.get(name) is kept:

@@ -37,13 +37,15 @@ class Guard:
         host = headers.get("host")
         if host is not None and not self._is_ours(host):  # each browser sends one, and health checks may not
             raise WrongHost(
-                f"{host[:100]!r} is no name of this server: use its address, or list the name in http.hosts (--host)"
+                f"the host name {host[:100]!r} is not allowed. Use the server's IP address, or add the name to "
+                "http.hosts (`--host`)"
             )
         if method in SAFE or self.is_own(headers) or (self.is_listed(headers) and not is_page):
             return
         raise PermissionDenied(
-            f"a page of another site ({headers.get('origin', 'unknown')[:100]}) has sent this request; nothing was done. If that is where "
-            "people see this page, list its name in http.hosts (--host); http.origins (--origin) has sites whose scripts may use the API"
+            f"rejected a cross-site request from {headers.get('origin', 'an unknown origin')[:100]}. If you open the web "
+            "UI at that address, add its host name to http.hosts (`--host`). To let that site's scripts call the API, "
+            "add it to http.origins (`--origin`)"
         )
 
     def is_listed(self, headers: Mapping[str, str]) -> bool:

@@ -26,7 +26,7 @@ class Logins:
     def begin(self, text: str, response: Response, *, is_secure: bool) -> None:
         """is_secure: the browser came over HTTPS, and shall show the cookie there only."""
         login = logins.parse(text)
-        assert login is not None, "a broker has made it"
+        assert login is not None, "the broker returned a login token that cannot be parsed"
         self._cluster = login.cluster
         response.set_cookie(
             COOKIE + login.cluster, text, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"

@@ -276,7 +276,7 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
             await server.serve(list(listeners))
             tasks.cancel_scope.cancel()
 
-    structlog.get_logger("tq.web").info("serves", port=port, grpc=settings.grpc and settings.grpc[0])
+    structlog.get_logger("tq.web").info("web server started", port=port, grpc=settings.grpc and settings.grpc[0])
     anyio.run(serve)
     return 0
 

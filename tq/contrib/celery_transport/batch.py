@@ -39,7 +39,9 @@ class Batch:
                 # Not the error itself: kombu would try again, with the last message alone.
                 from kombu.exceptions import BatchPublishError  # kombu 5.7 has both, it and batches
 
-                raise BatchPublishError(f"not all messages were sent: {item.error}") from item.error
+                raise BatchPublishError(
+                    f"tq rejected some messages of the batch. The first error was: {item.error}"
+                ) from item.error
 
     def discard(self) -> None:
         self._tasks.clear()

@@ -74,7 +74,7 @@ class Scheduler(beat.Scheduler):
         super().setup_schedule()
         transport = self.connection.transport
         if not isinstance(transport, Transport):
-            raise InvalidRequest("the scheduler of tq needs tq as Celery's broker: set broker_url to tq://host:7379")
+            raise InvalidRequest('beat_scheduler = "tq" requires tq as the broker. Set broker_url to tq://host:7379')
         self._ensure_connected()
         by = f"celery beat of {self.app.main}, queue {self.app.conf.task_default_queue}"
         known = {cron.name: cron for cron in self._asked(transport.tq.crons)}
@@ -85,10 +85,14 @@ class Scheduler(beat.Scheduler):
                 if spec is not None:
                     taken = known.get(name)
                     if taken is not None and taken.by != by and taken.type != spec.task.type:
-                        raise InvalidRequest(f"a schedule for {taken.type} has this name; give your entry another one")
+                        raise InvalidRequest(
+                            f"the cluster already has a schedule with this name, for {taken.type}. Rename the entry"
+                        )
                     self._asked(partial(transport.tq.set_cron_spec, spec, by=by))
             except (TqError, beat.SchedulingError, *WRONG) as error:  # the others run
-                log.warning("beat: tq cannot run %s, so it stays here: %s", name, error)
+                log.warning(
+                    "beat: cannot move entry %s to the tq cluster, so this beat process will run it: %s", name, error
+                )
                 continue
             if spec is not None:
                 handed.add(name)
@@ -97,7 +101,11 @@ class Scheduler(beat.Scheduler):
             if cron.by == by and cron.name not in handed:
                 self._asked(partial(transport.tq.remove_cron, cron.name, by=by))
         self._warn()
-        log.info("beat: the cluster runs %d entries, this process %d", len(handed), len(self.schedule))
+        log.info(
+            "beat: the tq cluster runs %d schedule entries, and this beat process runs %d",
+            len(handed),
+            len(self.schedule),
+        )
 
     def merge_inplace(self, entries: Mapping[str, Any]) -> None:
         good = {}
@@ -105,7 +113,7 @@ class Scheduler(beat.Scheduler):
             try:
                 self.Entry(**{**entry, "name": name, "app": self.app})
             except WRONG as error:  # Celery's own scheduler ends there
-                log.error("beat: %s is left out: %s", name, error)
+                log.error("beat: ignoring the invalid schedule entry %s: %s", name, error)
             else:
                 good[name] = entry
         super().merge_inplace(good)
@@ -118,20 +126,21 @@ class Scheduler(beat.Scheduler):
             except TqError as error:
                 if not error.retryable:
                     raise
-                log.warning("beat: trying again: %s", error)
+                log.warning("beat: a request to the tq cluster failed, retrying: %s", error)
                 self._ensure_connected()
 
     def _warn(self) -> None:
         """Of what an app may have had before, and has no more."""
         if signals.before_task_publish.receivers or signals.after_task_publish.receivers:
             log.warning(
-                "beat: this app's receivers of before_task_publish and after_task_publish were called now, and not at each run"
+                "beat: receivers of before_task_publish and after_task_publish are called only once, at startup, for "
+                "entries that the tq cluster runs. They are not called for each run"
             )
         others = {scheduler for package, scheduler in ELSEWHERE.items() if package in sys.modules}
         for scheduler in sorted({*others, self.app.conf.beat_scheduler} - OWN):
             log.warning(
-                "beat: what is scheduled by %s is not run now, only the entries of beat_schedule: set beat_scheduler to "
-                "that, which runs on tq as on any broker, if you use it",
+                "beat: schedules managed by %s will not run, because tq's scheduler reads only beat_schedule. If you "
+                "use that scheduler, set beat_scheduler to it. It works with tq as the broker",
                 scheduler,
             )
 

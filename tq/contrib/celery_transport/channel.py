@@ -173,7 +173,10 @@ class Channel(virtual.Channel):
             revoke_waiting(self.connection.tq, exchange, message)
             self._broadcast(exchange, routing_key, message)
         elif is_task and not queues:
-            raise ChannelError(f"no queue is bound to exchange {exchange!r} with a key that fits {routing_key!r}")
+            raise ChannelError(
+                f"cannot route the task: no queue is bound to exchange {exchange!r} with a key that matches "
+                f"{routing_key!r}. Check task_queues and task_routes"
+            )
         put = self._put if batch is None else batch.add
         for queue in queues:
             put(queue, message)

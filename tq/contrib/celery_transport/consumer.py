@@ -189,7 +189,11 @@ class Intake:
 
     def bury(self, delivery: Delivery) -> None:
         """It is rejected for good."""
-        self._say_failed(delivery, delivery.error or ("Rejected", "its worker rejected it", ""), permanent=True)
+        self._say_failed(
+            delivery,
+            delivery.error or ("Rejected", "the Celery worker rejected the task without requeuing it", ""),
+            permanent=True,
+        )
         self._close_one()
 
     def close(self) -> None:
@@ -209,7 +213,10 @@ class Intake:
                 session.close(timeout=left_s if session.held else BYE_WAIT)
             except TqError as error:
                 if session.held:
-                    log.warning("tq: what this worker held is granted again when its leases are over: %s", error)
+                    log.warning(
+                        "tq: cannot release this worker's tasks. They will be redelivered when their leases expire: %s",
+                        error,
+                    )
 
     def _start(self, work: Callable[[], None] | None) -> None:
         works = [work] if self._threads else [self._report, self._beat, work]
@@ -247,7 +254,7 @@ class Intake:
     # ---- threads -----------------------------------------------------------------------------------
 
     def _claim(self) -> None:
-        turn, outage = 0, Outage(log, "tasks are claimed")
+        turn, outage = 0, Outage(log, "claiming tasks")
         while (wanted := self._wait_for_room()) is not None:
             room, queues = wanted
             try:
@@ -266,7 +273,10 @@ class Intake:
             except SessionLost:
                 self._session = None
                 if not self._over.is_set():
-                    log.warning("tq: this worker was silent for too long; what it runs may be granted to others, too")
+                    log.warning(
+                        "tq: this worker's session expired because the broker received no heartbeat in time. Its "
+                        "running tasks may also be delivered to other workers"
+                    )
             except TqError as error:
                 if not _passes(error):
                     self._put(error)
@@ -313,7 +323,10 @@ class Intake:
             try:
                 session.claim(1, queues=[NOWHERE], seq=self._number)
             except TqError as error:
-                log.info("tq: the change of queues waits for the end of a claim: %s", error)
+                log.info(
+                    "tq: the new queue list takes effect after the current poll, which could not be interrupted: %s",
+                    error,
+                )
 
     def _is_wanted(self, delivery: Delivery) -> bool:
         """If it is not, it has been dealt with."""
@@ -352,13 +365,13 @@ class Intake:
 
     def _tell(self, session: Session, marks: list[tuple[Grant, bytes | None]], items: list[Item]) -> None:
         """Until it is heard, or it is over. To say it twice does no harm."""
-        outage, pause = Outage(log, "outcomes are reported"), threading.Event()
+        outage, pause = Outage(log, "reporting task outcomes"), threading.Event()
         while True:
             try:
                 told = session.checkpoint_many(marks) + session.report_many(items)
             except TqError as error:
                 if not _passes(error) or (self._over.is_set() and self._clock.monotonic_s() >= self._end_s):
-                    log.error("tq: the outcome of %d tasks could not be reported: %s", len(items), error)
+                    log.error("tq: cannot report the outcome of %d tasks, so they may run again: %s", len(items), error)
                     return
                 outage.goes_on(error)
                 pause.wait(PAUSE)
@@ -366,12 +379,12 @@ class Intake:
                 outage.is_over()
                 for refused in told:
                     if isinstance(refused, StaleFence):
-                        log.warning("tq: %s", refused)
+                        log.warning("tq: the broker discarded a task's outcome: %s", refused)
                 return
 
     def _beat(self) -> None:
         """Renew all leases, and let no claim wait for what is not wanted any more."""
-        outage = Outage(log, "leases are renewed")
+        outage = Outage(log, "renewing leases")
         self._beaten_s = self._clock.monotonic_s()
         while not self._over.is_set():
             self._look.wait(PAUSE)

@@ -37,7 +37,7 @@ class Inbox(Generic[T]):
         """Raises TimeoutError."""
         with self._changed:
             if not self._changed.wait_for(lambda: self._items, timeout):
-                raise TimeoutError("nothing has come")
+                raise TimeoutError("no message arrived before the timeout")
             item = self._items.popleft()
             if self._bell is not None and not self._items:
                 self._bell[0].recv(1)

@@ -125,7 +125,7 @@ class MainProcess:
         self._pings: PingResponder | None = None
         if not ours.recv(1):
             os.waitpid(self.pid, 0)
-            raise ConfigError("Celery's main process could not be set up: what it raised stands above")
+            raise ConfigError("Celery's main process failed to start. See the traceback above")
         ours.settimeout(ANSWER_S)
 
     def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> Forked:
@@ -136,7 +136,7 @@ class MainProcess:
             said = self._socket.recv(CODE.size)
         if not said:
             ours.close()
-            raise BrokenPipeError(errno.EPIPE, "Celery's main process has ended")
+            raise BrokenPipeError(errno.EPIPE, "cannot start a task process: Celery's main process has exited")
         return Forked(CODE.unpack(said)[0], ours)
 
     def respond_to_pings(self, app: Any, node_name: str) -> None:

@@ -55,7 +55,7 @@ class Publisher:
             self._thread = None
 
     def _run(self) -> None:
-        outage = Outage(log, "events are sent")
+        outage = Outage(log, "sending events")
         while (word := self._words.get()) is not None:
             words = [word]
             while len(words) < limits.WORDS_MAX and not self._words.empty():
@@ -111,7 +111,7 @@ class Subscriber:
         threading.Thread(target=self._run, args=(put,), daemon=True).start()
 
     def _run(self, put: Callable[[bytes], None]) -> None:
-        pause, outage = threading.Event(), Outage(log, f"queue {self.name} is listened to")
+        pause, outage = threading.Event(), Outage(log, f"listening to queue {self.name}")
         while not self.is_over:
             try:
                 heard = self.client.hear(self.id, list(self.topics), self.heard, WAIT)
@@ -134,4 +134,8 @@ class Subscriber:
             try:
                 self.client.hear(self.id, [], self.heard, timeout=CLOSE_WAIT)
             except TqError as error:
-                log.info("tq: queue %s is forgotten later: %s", self.name, error)
+                log.info(
+                    "tq: cannot unsubscribe from queue %s. The subscription will expire automatically: %s",
+                    self.name,
+                    error,
+                )

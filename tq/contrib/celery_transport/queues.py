@@ -14,10 +14,10 @@ GONE_SOON_MS: Final = 60_000
 """A queue that nobody consumes for so long is gone, if it says so: it is for who listens now, as those of monitors and
 of remote control are where they are to be durable."""
 ELSEWHERE: Final = {
-    "x-max-length": "`tq queues set QUEUE --max-length N` bounds it, and refuses what is too much",
-    "x-max-length-bytes": "`tq queues set QUEUE --max-length N` bounds how many tasks wait",
-    "x-expires": "it stays as long as it has tasks",
-    "x-dead-letter-exchange": "what failed is kept: `tq list --state dead`",
+    "x-max-length": "Use `tq queues set QUEUE --max-length N`, which rejects new tasks when the queue is full",
+    "x-max-length-bytes": "Use `tq queues set QUEUE --max-length N` to limit the number of queued tasks",
+    "x-expires": "A queue exists for as long as it has tasks",
+    "x-dead-letter-exchange": "tq keeps dead tasks in its dead-letter queue. List them with `tq list --state dead`",
 }
 """What is not obeyed, and what there is instead."""
 
@@ -48,7 +48,7 @@ def declared(name: str, durable: bool, exclusive: bool, auto_delete: bool, argum
     is_gone_soon = arguments.get("x-expires", GONE_SOON_MS + 1) <= GONE_SOON_MS
     is_passing = is_gone_soon or ((exclusive or auto_delete) and not durable)
     for argument in ELSEWHERE.keys() & arguments.keys() if not is_passing else ():
-        log.warning("tq does not obey %s of queue %s: %s", argument, name, ELSEWHERE[argument])
+        log.warning("tq ignores the argument %s of queue %s. %s", argument, name, ELSEWHERE[argument])
     ttl_ms = arguments.get("x-message-ttl")
     return Declared(is_passing, exclusive or auto_delete, None if ttl_ms is None else max(ttl_ms, 1) / 1000)
 

@@ -75,12 +75,12 @@ class Request(request.Request):
 
     def terminate(self, pool: Any, signal: str | int | None = None) -> None:
         if self._delivery is not None and self.time_start:
-            self._delivery.error = "Terminated", "it was revoked while it ran", ""
+            self._delivery.error = "Terminated", "the task was revoked while it was running", ""
         super().terminate(pool, signal)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         if self._delivery is not None and not soft:
-            self._delivery.error = "TimeLimitExceeded", f"it took longer than {timeout} s", ""
+            self._delivery.error = "TimeLimitExceeded", f"the task exceeded its time_limit of {timeout} s", ""
         try:
             super().on_timeout(soft, timeout)
         finally:

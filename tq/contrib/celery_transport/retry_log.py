@@ -23,9 +23,9 @@ class Outage:
     def goes_on(self, error: TqError) -> None:
         if not self.is_on:
             self.is_on = True
-            self.log.warning("tq: %s later, when that is possible again: %s", self.what, error)
+            self.log.warning("tq: %s failed, retrying: %s", self.what, error)
 
     def is_over(self) -> None:
         if self.is_on:
             self.is_on = False
-            self.log.warning("tq: %s again", self.what)
+            self.log.warning("tq: resumed %s", self.what)

@@ -159,13 +159,15 @@ def end(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimit
         request.on_timeout(soft=False, timeout=seconds)
     except Exception:
         log.exception(
-            "%s took longer than %s s, and on_failure or the result backend did not take that", request, seconds
+            "%s exceeded its time_limit of %s s, and on_failure or the result backend failed to record that",
+            request,
+            seconds,
         )
         raise
     finally:
         with limits.task_paused(telemetry.FLUSH_MS / 1000):
             telemetry.flush()
-        said = HARD_LIMIT, f"it took longer than {seconds} s", ""
+        said = HARD_LIMIT, f"the task exceeded its time_limit of {seconds} s", ""
         retry_after_ms = 0 if any(again) else None
         context.channel.end_with(
             context, failed(*said, permanent=retry_after_ms is None, retry_after_ms=retry_after_ms)
@@ -173,13 +175,13 @@ def end(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimit
 
 
 def _always(_error: BaseException) -> str:
-    return "Celery itself retries what is to be retried"
+    return "Celery manages the retries of this task"
 
 
 def _app() -> Any:
     named = os.environ.get(APP)
     if not named:
-        raise ConfigError("no app of Celery's is named: write tq worker --celery MODULE:APP")
+        raise ConfigError("no Celery app was specified. Run `tq worker --celery MODULE:APP`")
     return find_app(named)
 
 

@@ -22,7 +22,7 @@ def _find() -> Any:
             if error.name != name:
                 raise
     raise ImproperlyConfigured(
-        "this Django has no task framework, which came with 6.0: install its backport, `pip install django-tasks`, and add "
+        "Django's task framework is missing, because it was added in Django 6.0. Run `pip install django-tasks` and add "
         '"django_tasks" to INSTALLED_APPS'
     )
 

@@ -34,7 +34,7 @@ def alias_here() -> str | None:
         return alias
     raise ImproperlyConfigured(
         f"TQ_OUTBOX = {quoted(alias)} is not the alias of a database. Set it to one of {list(connections)}, or to None to "
-        "switch the outbox off."
+        "disable the outbox."
     )
 
 

@@ -39,7 +39,7 @@ class DjangoDatabase(Database):
         self._alias = (alias_here() or DEFAULT_DB_ALIAS) if alias is None else alias
         if self._alias not in list(connections):
             raise ConfigError(
-                f"unknown database alias {redact_urls.quoted(self._alias)}: DATABASES has {', '.join(connections)}"
+                f"unknown database alias {redact_urls.quoted(self._alias)}. The DATABASES setting defines: {', '.join(connections)}"
             )
         self._watched: Any = None  # The watchdog's thread cannot look up another thread's connection.
         self._watchdog = Watchdog(lambda: self._watched.connection)
@@ -108,7 +108,7 @@ class DjangoDatabase(Database):
         try:
             self._wrapper.close()
         except Error as error:  # Django has discarded the connection nevertheless.
-            log.debug("closing the connection failed: %s", self.redact(str(error)))
+            log.debug("cannot close the outbox database connection: %s", self.redact(str(error)))
 
 
 @contextmanager
@@ -133,7 +133,9 @@ def client_of(backend: str) -> Any:
         if app is not None:
             return app
     elif backend != "default":
-        raise ConfigError(f"unknown backend {redact_urls.quoted(backend)}: TASKS has {', '.join(backends) or 'none'}")
+        raise ConfigError(
+            f"unknown backend {redact_urls.quoted(backend)}. The TASKS setting defines: {', '.join(backends) or 'none'}"
+        )
     return Client(None)
 
 

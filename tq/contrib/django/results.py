@@ -31,14 +31,18 @@ def result_of(info: TaskInfo, alias: str) -> Any:
     """Raises TaskResultDoesNotExist: it is no task of Django's, or its return value is not kept any more."""
     task = task_at(info.type)
     if task is None:
-        raise exceptions.TaskResultDoesNotExist(f"{info.id} is a {info.type}, which is no task of Django's here")
+        raise exceptions.TaskResultDoesNotExist(
+            f"task {info.id} has the type {info.type}, which is not a Django task in this project"
+        )
     try:
         args, kwargs = read(info.payload or b"")
     except InvalidRequest as error:
-        raise exceptions.TaskResultDoesNotExist(f"{info.id}: {error.message}") from error
+        raise exceptions.TaskResultDoesNotExist(f"cannot read task {info.id}: {error.message}") from error
     status = STATUSES.get(info.state, Status.FAILED)
     if status == Status.SUCCESSFUL and info.result is None:
-        raise exceptions.TaskResultDoesNotExist(f"{info.id} was successful, and its result_ttl is over")
+        raise exceptions.TaskResultDoesNotExist(
+            f"task {info.id} completed, but its result has expired. To keep results longer, raise result_ttl"
+        )
     attempts = [attempt for attempt in info.history if attempt.outcome != "stale"]
     starts = [attempt.started_at for attempt in attempts]
     workers = [""] * info.history_dropped + [attempt.worker or "" for attempt in attempts]

@@ -37,7 +37,7 @@ def read(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
     except (ValueError, AttributeError, TypeError):
         call = args = kwargs = None
     if call or not isinstance(args, list) or not isinstance(kwargs, dict):
-        raise InvalidRequest('the payload is no call of a Django task, which is {"args": [...], "kwargs": {...}}')
+        raise InvalidRequest('the payload of a Django task must be JSON of the form {"args": [...], "kwargs": {...}}')
     return args, kwargs
 
 

@@ -27,5 +27,5 @@ if getattr(settings, "ROOT_URLCONF", None):
 
 def __getattr__(alias: str) -> Any:
     if alias not in framework.task_backends.settings:
-        raise AttributeError(f"TASKS has no backend {alias!r}")
+        raise AttributeError(f"the TASKS setting has no backend {alias!r}")
     return getattr(framework.task_backends[alias], "app", None)

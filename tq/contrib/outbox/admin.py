@@ -54,11 +54,11 @@ class Report:
     relay: str | None
 
     def text(self) -> str:
-        by = f", sent by {self.relay}" if self.relay else ""
-        lines = [f"{Waiting(self.waiting, self.oldest)}{by}; {self.refused:,} refused"]
+        by = f". Active relay: {self.relay}" if self.relay else ""
+        lines = [f"{Waiting(self.waiting, self.oldest)}, {self.refused:,} rejected{by}"]
         lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
         if self.rows:
-            lines.append("--retry ROW sends it again, --drop ROW removes it")
+            lines.append("Use `--retry ROW` to send a rejected row again, or `--drop ROW` to delete it.")
         return "\n".join(lines)
 
 

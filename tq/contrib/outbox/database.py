@@ -81,7 +81,7 @@ class Waiting:
     oldest: float
 
     def __str__(self) -> str:
-        return f"{self.count:,} waiting" + (f", the oldest for {span(round(self.oldest))}" if self.count else "")
+        return f"{self.count:,} waiting to be sent" + (f" (oldest: {span(round(self.oldest))})" if self.count else "")
 
 
 def waiting(database: Database) -> Waiting:

@@ -88,7 +88,7 @@ class Destinations:
         if check.match is Match.ALIKE:
             doubt = "brokers older than 0.4.0 do not identify their cluster without an API key"
         elif check.restored_ms is not None and created_ms < check.restored_ms + RECONFIGURE_MS:
-            doubt = "no broker responds there, and this cluster was restored from a backup"
+            doubt = "no broker responds at those addresses, and this cluster was restored from a backup"
         else:
             return _explain(check.match, printable(destination))
         if not check.is_logged:
@@ -118,7 +118,11 @@ def _explain(match: Match, destination: str) -> str:
     held = f"rows submitted for the brokers {destination} stay in the outbox"
     if match is Match.OTHER:
         return f"{held}, because those addresses belong to another cluster. Run a relay for that cluster"
-    reason = "no broker responds there" if match is Match.UNREACHABLE else "the server there cannot be identified"
+    reason = (
+        "no broker responds at those addresses"
+        if match is Match.UNREACHABLE
+        else "the server at those addresses cannot be identified"
+    )
     return (
         f"{held}, because {reason}, so they may be for another cluster. If they are for this relay's cluster, add one "
         "of those addresses to the relay's brokers. Otherwise, run a relay for the other cluster"

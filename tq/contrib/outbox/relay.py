@@ -140,7 +140,7 @@ class Relay:
         self._run(needs_tables=True)
 
     def _run(self, *, needs_tables: bool = False) -> None:
-        log.info("the outbox is looked after by %s", self._name)
+        log.info("outbox relay started: %s", self._name)
         try:
             while not self._ended.is_set():
                 pause_s = self._turn(needs_tables=needs_tables)
@@ -241,7 +241,7 @@ class Relay:
         except TqError as error:
             self._broker_failures += 1
             if self._is_due(error.code):
-                log.warning("nothing can be sent: %s%s. Retrying", error.message, self._backlog())
+                log.warning("cannot send outbox rows to the brokers: %s. %s. Retrying", error.message, self._backlog())
             backoff_s: float = 0.1 * 2 ** min(self._broker_failures, 10)
             return min(BACKOFF_S_MAX, backoff_s if error.retry_after is None else error.retry_after)
         except self._database.errors as error:
@@ -254,12 +254,14 @@ class Relay:
         except Exception as error:  # noqa: BLE001  # Client middleware can raise anything.
             self._disconnect()
             if self._is_due(type(error).__name__):
-                log.error("the relay failed unexpectedly. Retrying\n%s", self._database.redact(traceback.format_exc()))
+                log.error(
+                    "the outbox relay failed unexpectedly. Retrying\n%s", self._database.redact(traceback.format_exc())
+                )
             return RETRY_S
         self._is_failing = False
         self._broker_failures = 0
         if was_failing:
-            log.info("the relay has recovered")
+            log.info("outbox relay recovered")
             self._logged_ms.clear()
         if count is not None:
             return 0
@@ -282,10 +284,10 @@ class Relay:
     def _backlog(self) -> str:
         try:
             with self._database.reading():
-                return f"; {waiting(self._database)}"
+                return f"Outbox: {waiting(self._database)}"
         except self._database.errors as error:
             self._disconnect()
-            return f"; {self._database.describe(error)}"
+            return f"Also, {self._database.describe(error)}"
 
     def _check_schema(self) -> None:
         if self._is_schema_checked or not self._database.is_postgresql:
@@ -505,8 +507,8 @@ class Relay:
                 self._client.get(row.task, parts=0, timeout=SEND_S)
             except (NotFound, InvalidRequest, PermissionDenied) as error:
                 if not error.detail.get("purged"):
-                    why = f"it was sent long ago, and the brokers cannot confirm that it arrived ({error.message})"
-                    self._refuse(row.seq, row.task, row.type, InvalidRequest(f"it may have run: {why}"))
+                    why = f"its row was sent too long ago for the brokers to confirm that it arrived ({error.message})"
+                    self._refuse(row.seq, row.task, row.type, InvalidRequest(f"the task may have run already: {why}"))
                     continue
             self._done.append(row)
         return [row for row in rows if row.sent_ms >= since_ms]

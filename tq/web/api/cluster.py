@@ -146,7 +146,9 @@ class Audit:
 async def list_audit(
     context: RequestContext,
     by: Annotated[str | None, KEY] = None,
-    what: Annotated[str | None, Text(1, limits.NAME_CHARS_MAX, "[a-z_.]+", "as queue.set, or its beginning")] = None,
+    what: Annotated[
+        str | None, Text(1, limits.NAME_CHARS_MAX, "[a-z_.]+", "an action such as queue.set, or a prefix of one")
+    ] = None,
     since: Annotated[float | None, MOMENT] = None,
     limit: Annotated[int, Whole(1, limits.AUDIT_PAGE_MAX)] = 100,
 ) -> Audit:

@@ -33,13 +33,16 @@ async def read_body(request: Request) -> bytes:
             return await _read(request, uploads, stalled.cancel)
         finally:
             uploads.end(request)
-    raise Backpressure("the body stopped arriving while others waited to send theirs: send it again", retry_after=1)
+    raise Backpressure(
+        "the upload was aborted because it stalled while other uploads were waiting. Send the request again",
+        retry_after=1,
+    )
 
 
 async def _read(request: Request, uploads: Uploads, give_up: Callable[[], object]) -> bytes:
     coding = request.headers.get("content-encoding", "identity").strip().lower()
     if coding not in ("identity", *PACKED):
-        raise WrongMediaType(f"Content-Encoding: {coding[:100]} is not read here: send gzip, deflate, or none")
+        raise WrongMediaType(f"unsupported Content-Encoding {coding[:100]!r}. Use gzip or deflate, or omit the header")
     packed = None if coding == "identity" else _Packed(coding)
     parts: list[bytes] = []
     size = 0
@@ -53,7 +56,7 @@ async def _read(request: Request, uploads: Uploads, give_up: Callable[[], object
             if size > SMALL_BYTES and (turn := uploads.brought(request, size, BODY_BYTES_MAX, give_up)) is not None:
                 await turn.wait()
     except ClientDisconnect:
-        raise InvalidRequest("the caller has left in the middle of its request") from None
+        raise InvalidRequest("the client disconnected before it had sent the whole request body") from None
     if packed is not None:
         packed.end()
     return b"".join(parts)
@@ -80,7 +83,7 @@ class _Packed:
 
     def end(self) -> None:
         if self._has_begun and not self._unpacker.eof:
-            raise self._wrong("its end is missing")
+            raise self._wrong("the data is truncated")
 
     def _wrong(self, why: str) -> InvalidRequest:
-        return InvalidRequest(f"the body is not {self._coding}, as Content-Encoding says: {why}")
+        return InvalidRequest(f"cannot decompress the request body with its Content-Encoding, {self._coding}: {why}")

@@ -105,7 +105,8 @@ class GrpcServer:
                 self._server.add_secure_port(address, _credentials(*pair))
         except RuntimeError as error:
             raise ConfigError(
-                f"gRPC cannot listen on {address}: it is taken, or no address of this machine; name another one"
+                f"cannot listen for gRPC on {address}: the port is in use, or the address does not belong to this "
+                "machine. Choose another address"
             ) from error
 
     async def run(self) -> None:
@@ -141,7 +142,7 @@ def _credentials(cert_file: str, key_file: str) -> grpc.ServerCredentials:
     try:
         first = read()
     except OSError as error:
-        raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from error
+        raise ConfigError(f"cannot read the TLS file {error.filename} for gRPC: {error.strerror}") from error
     return grpc.dynamic_ssl_server_credentials(first, read, require_client_authentication=False)
 
 
@@ -239,7 +240,7 @@ async def _context(
     except TqError as error:
         await _refuse(servicer_context, error)
     except Exception:
-        structlog.get_logger("tq.web").error("a call failed", method=operation.name, exc_info=True)
+        structlog.get_logger("tq.web").error("grpc call failed", method=operation.name, exc_info=True)
         raise
 
 

@@ -39,7 +39,7 @@ from tq.web.request_context import RequestContext
 KEY_AT_END: Final = "/promises/{name}/{key}"
 FORM_TYPE: Final = "application/x-www-form-urlencoded"
 FORM_FIELDS_MAX: Final = 100
-HEADER: Final = Text(1, KEY_CHARS_MAX, "[!-~]+", "visible ASCII characters")
+HEADER: Final = Text(1, KEY_CHARS_MAX, "[!-~]+", "printable ASCII without spaces")
 USERS_BYTES: Final = {
     "Content-Disposition": "attachment",
     "X-Content-Type-Options": "nosniff",
@@ -215,13 +215,15 @@ def _document(body: bytes, request: Request) -> Any:
         return None
     media_type = request.headers.get("content-type", JSON_TYPE).partition(";")[0].strip().lower()
     if media_type != JSON_TYPE and not media_type.endswith("+json"):
-        raise WrongMediaType(f"{media_type[:100]!r} is not read here: send JSON, with Content-Type: {JSON_TYPE}")
+        raise WrongMediaType(
+            f"unsupported Content-Type {media_type[:100]!r}. Send JSON with `Content-Type: {JSON_TYPE}`"
+        )
     try:
         found = loads(body)
     except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"the body is not JSON: {error}") from None
+        raise InvalidRequest(f"the request body is not valid JSON: {error}") from None
     if found is None:  # else it would pass for no document at all
-        raise InvalidRequest("the body is null: send a JSON object, or leave it out", detail={"field": "body"})
+        raise InvalidRequest("the request body is null. Send a JSON object, or omit the body", detail={"field": "body"})
     return found
 
 
@@ -241,16 +243,18 @@ async def read_form(request: Request) -> dict[str, list[str]]:
     try:
         return parse_qs(text, keep_blank_values=True, max_num_fields=FORM_FIELDS_MAX)
     except ValueError:
-        raise InvalidRequest(f"the form has more than {FORM_FIELDS_MAX} fields") from None
+        raise InvalidRequest(f"the form has too many fields: the limit is {FORM_FIELDS_MAX}") from None
 
 
 def not_served(error: Exception) -> Response:
     """No such path, or not with this method."""
     assert isinstance(error, HTTPException)
     if error.status_code == 405:
-        told: TqError = WrongMethod("this path does not take this method")
+        told: TqError = WrongMethod(
+            "this path does not support the request's HTTP method. The Allow header lists the supported methods"
+        )
     else:
-        told = NotFound(f"there is no such path; {PREFIX}/openapi.json has all of them")
+        told = NotFound(f"no API endpoint exists at this path. {PREFIX}/openapi.json lists all endpoints")
     answer = refused(told)
     answer.headers.update(error.headers or {})
     return answer
@@ -262,5 +266,5 @@ class WrongMethod(InvalidRequest):
 
 def crashed(error: Exception) -> TqError:
     """A bug of ours: the log has its traceback."""
-    structlog.get_logger("tq.web").error("a request failed", exc_info=error)
-    return InternalError("this is an error in tq; the log of tq web has its traceback")
+    structlog.get_logger("tq.web").error("http request failed", exc_info=error)
+    return InternalError("the request failed because of a bug in tq. The traceback is in the log of `tq web`")

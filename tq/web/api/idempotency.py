@@ -51,7 +51,9 @@ async def once(
     except (PermissionDenied, Unsupported):  # a read-only key, or brokers of an earlier release
         place = 1
     if place > 1:
-        raise OtherContent("this Idempotency-Key came with another request before: take a new one")
+        raise OtherContent(
+            "this Idempotency-Key was already used for a different request. Use a new key for each request"
+        )
     return attrs.evolve(context, client=context.client.once(note + content)), is_known
 
 

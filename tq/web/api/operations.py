@@ -101,7 +101,9 @@ class Operation:
         found = {name: self.kinds[name].parse(name, [text]) for name, text in path.items()}
         if self.has_document and query:
             name = next(iter(query))
-            raise InvalidRequest(f"give {name} in the JSON document, not in the address", detail={"field": name})
+            raise InvalidRequest(
+                f"this endpoint takes no query parameters. Send {name} in the JSON body", detail={"field": name}
+            )
         check_names(self.in_query(), [name for name in self.required if name in self.in_query()], query)
         found |= {name: self.kinds[name].parse(name, texts) for name, texts in query.items()}
         in_document = self.in_document()
@@ -113,7 +115,7 @@ class Operation:
                 raise InvalidRequest.of("body", document, "must be a JSON object")
             found |= read_all(in_document, [name for name in self.required if name in in_document], document, "")
         elif document is not None:
-            raise InvalidRequest("this request takes no document")
+            raise InvalidRequest("this endpoint takes no request body. Send the request without one")
         return self.grouped(found)
 
     def parse(self, given: Mapping[str, Sequence[str]]) -> dict[str, Any]:
@@ -125,5 +127,8 @@ class Operation:
         for group, kinds in self.groups.items():
             given = found[group] = {name: found.pop(name) for name in kinds if name in found}
             if kinds.is_needed and not given:
-                raise InvalidRequest(f"name at least one of {', '.join(kinds)}: without any, everything would be meant")
+                raise InvalidRequest(
+                    "a filter is required, because an empty filter would match every task. "
+                    f"Set at least one of {', '.join(kinds)}"
+                )
         return found

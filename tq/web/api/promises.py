@@ -50,7 +50,10 @@ async def _answer(context: RequestContext, id: str, promise: str | TaskSpec, res
         await context.client.complete(promise, result.data, content_type=result.content_type)
         return State(id, "completed")
     if result.data:
-        raise InvalidRequest("a promise has a result or an error, not both", detail={"field": "error"})
+        raise InvalidRequest(
+            "a promise cannot have both a result and an error. Send either a result or the error parameter",
+            detail={"field": "error"},
+        )
     await context.client.fail(promise, error)
     return State(id, "dead")
 
@@ -64,4 +67,6 @@ def said(data: bytes, content_type: str) -> Bytes:
     try:
         return Bytes(dumps(loads(data)), JSON)  # so the same answer has the same bytes
     except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"the result is not JSON: {error}") from None
+        raise InvalidRequest(
+            f"the result is not valid JSON: {error}. To send another format, set its content type"
+        ) from None

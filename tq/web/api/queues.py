@@ -31,7 +31,7 @@ async def get_queue(context: RequestContext, name: QueueName) -> QueueInfo:
     """Return a queue's task counts and settings."""
     found = await find(context, name)
     if found is None:
-        raise NotFound(f"queue {name!r} has no tasks and no settings")
+        raise NotFound(f"queue {name!r} was not found: it has no tasks and no settings")
     return found
 
 

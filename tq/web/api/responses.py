@@ -72,7 +72,7 @@ def carried(name: str, data: bytes | None, content_type: str | None) -> dict[str
 
 
 def _refuse(text: str) -> None:
-    raise ValueError(f"{text} is not JSON")
+    raise ValueError(f"JSON does not allow {text}")
 
 
 def loads(text: str | bytes) -> Any:

@@ -90,4 +90,4 @@ OPERATIONS: Final = (
     Operation("POST", "/sessions/{id}/checkpoints", sessions.keep_checkpoint, WORK),
 )  # fmt: skip
 BY_NAME: Final = {operation.name: operation for operation in OPERATIONS}
-assert len(BY_NAME) == len(OPERATIONS), "the page and OpenAPI name them so"
+assert len(BY_NAME) == len(OPERATIONS), "operation names must be unique: the web UI and OpenAPI use them as IDs"

@@ -37,7 +37,7 @@ class Kind(Protocol):
 
 def one(field: str, texts: Sequence[str]) -> str:
     if len(texts) != 1:
-        raise InvalidRequest(f"{field} is given {len(texts)} times", detail={"field": field})
+        raise InvalidRequest(f"{field} was given {len(texts)} times, but takes only one value", detail={"field": field})
     return texts[0]
 
 
@@ -56,7 +56,7 @@ class Text:
 
     def read(self, field: str, value: Any) -> str:
         if not isinstance(value, str) or not is_unicode(value):
-            raise InvalidRequest.of(field, value, "must be text")
+            raise InvalidRequest.of(field, value, "must be a string")
         if not self.least <= len(value) <= self.most:
             raise InvalidRequest.of(field, value, f"must have {self.least} to {self.most:,} characters")
         if self.pattern is not None and not re.fullmatch(self.pattern, value):
@@ -80,9 +80,9 @@ class Number:
         return {"type": "integer" if self.is_whole else "number", "minimum": self.least, "maximum": self.most}
 
     def read(self, field: str, value: Any) -> int | float:
-        kind = "a whole number" if self.is_whole else "a number"
+        kind = "an integer" if self.is_whole else "a number"
         if isinstance(value, bool) or not isinstance(value, (int, float)) or not self.least <= value <= self.most:
-            raise InvalidRequest.of(field, value, f"must be {kind}, {self.least:,} to {self.most:,}")
+            raise InvalidRequest.of(field, value, f"must be {kind} from {self.least:,} to {self.most:,}")
         if self.is_whole and value != int(value):
             raise InvalidRequest.of(field, value, f"must be {kind}")
         return int(value) if self.is_whole else value
@@ -119,7 +119,7 @@ class Choice:
 
     def read(self, field: str, value: Any) -> str:
         if value not in self._words:
-            raise InvalidRequest.of(field, value, f"must be {', '.join(self._words)}")
+            raise InvalidRequest.of(field, value, f"must be one of {', '.join(self._words)}")
         return str(value)
 
     def parse(self, field: str, texts: Sequence[str]) -> str:
@@ -156,7 +156,7 @@ class Base64:
         try:
             return base64.b64decode(value, validate=True)
         except (TypeError, ValueError, binascii.Error):
-            raise InvalidRequest.of(field, value, "must be bytes in Base64") from None
+            raise InvalidRequest.of(field, value, "must be a Base64 string") from None
 
     def parse(self, field: str, texts: Sequence[str]) -> bytes:
         return self.read(field, one(field, texts))
@@ -181,7 +181,7 @@ class Many:
 
     def read(self, field: str, value: Any) -> list[Any]:
         if not isinstance(value, list):
-            raise InvalidRequest.of(field, value, "must be a list, also with one item")
+            raise InvalidRequest.of(field, value, "must be an array, even for a single item")
         self._check_count(field, len(value))
         return self._distinct(field, [self.of.read(f"{field}[{at}]", item) for at, item in enumerate(value)])
 
@@ -193,12 +193,12 @@ class Many:
         """Call this before reading the items, which would block other requests for as long as the list is."""
         if not self.least <= count <= self.most:
             raise InvalidRequest(
-                f"{field} has {count:,} items: {self.least} to {self.most:,} are allowed", detail={"field": field}
+                f"{field} has {count:,} items, but must have {self.least} to {self.most:,}", detail={"field": field}
             )
 
     def _distinct(self, field: str, found: list[Any]) -> list[Any]:
         if self.is_set and len(set(found)) < len(found):
-            raise InvalidRequest.of(field, found, "each must be there once")
+            raise InvalidRequest.of(field, found, "must not contain duplicates")
         return found
 
 
@@ -217,7 +217,7 @@ class Texts:
 
     def read(self, field: str, value: Any) -> dict[str, str]:
         if not isinstance(value, dict) or len(value) > self.most:
-            raise InvalidRequest.of(field, value, f"must be an object of up to {self.most} texts")
+            raise InvalidRequest.of(field, value, f"must be an object with at most {self.most} string values")
         for name, text in value.items():
             Name().read(field, name)
             Text(0, limits.HEADERS_BYTES_MAX).read(f"{field}.{name}", text)
@@ -227,7 +227,7 @@ class Texts:
         """Each as NAME=VALUE."""
         pairs = [text.partition("=") for text in texts]
         if not all(equals for _name, equals, _value in pairs):
-            raise InvalidRequest.of(field, texts[0], "must be NAME=VALUE")
+            raise InvalidRequest.of(field, texts[0], "must have the form NAME=VALUE")
         return self.read(field, {name: value for name, _equals, value in pairs})
 
 
@@ -263,7 +263,7 @@ class Either:
     def read(self, field: str, value: Any) -> Any:
         name = next((name for kind, name in _NAMES.items() if isinstance(value, kind)), "")
         if name not in self.kinds:
-            raise InvalidRequest.of(field, value, f"must be JSON of type {' or '.join(self.kinds)}")
+            raise InvalidRequest.of(field, value, f"must be a JSON {' or '.join(self.kinds)}")
         return self.kinds[name].read(field, value)
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
@@ -277,11 +277,13 @@ _EDGE: Final = f"[^{_CONTROLS}{_SPACES}]"
 
 def Name(most: int = limits.NAME_CHARS_MAX) -> Text:
     """Of a queue, a type, a worker, a tag: as ``tq/model/task_spec.py`` has it."""
-    return Text(1, most, f"{_EDGE}([^{_CONTROLS}]*{_EDGE})?", "a name: no control characters, no space at its ends")
+    return Text(
+        1, most, f"{_EDGE}([^{_CONTROLS}]*{_EDGE})?", "a name without control characters or leading or trailing spaces"
+    )
 
 
 def Line(most: int = limits.KEY_CHARS_MAX) -> Text:
-    return Text(1, most, f"[^{_CONTROLS}]+", "text without control characters")
+    return Text(1, most, f"[^{_CONTROLS}]+", "a string without control characters")
 
 
 def _plain(form: options.Form) -> Kind:
@@ -341,14 +343,19 @@ class Record:
             raise InvalidRequest.of(field or "body", value, "must be a JSON object")
         for pair in self.not_both:
             if all(name in value for name in pair):
-                raise InvalidRequest(f"give {' or '.join(pair)}, not both", detail={"field": pair[0]})
+                raise InvalidRequest(
+                    f"{' and '.join(pair)} cannot be combined. Set only one of them", detail={"field": pair[0]}
+                )
         for name, other in self.goes_with.items():
             if name in value and other not in value:
-                raise InvalidRequest(f"{name} goes with {other}: give both", detail={"field": name})
+                raise InvalidRequest(f"{name} requires {other}. Set both fields", detail={"field": name})
         return self.make(**read_all(self.kinds, self.required, value, f"{field}." if field else ""))
 
     def parse(self, field: str, _texts: Sequence[str]) -> Any:
-        raise InvalidRequest(f"{field} can only be given in JSON", detail={"field": field})
+        raise InvalidRequest(
+            f"{field} is an object, so it cannot be set in a query string or form. Send it in a JSON body",
+            detail={"field": field},
+        )
 
 
 class Group(dict[str, Kind]):
@@ -378,8 +385,8 @@ def check_names(kinds: Mapping[str, Kind], required: Sequence[str], given: Mappi
     """A misspelt filter must not mean all tasks. Raises InvalidRequest."""
     for name in given:
         if name not in kinds:
-            known = f"known are {', '.join(kinds)}" if kinds else "nothing can be given here"
-            raise InvalidRequest(f"{at}{name} is not known here; {known}", detail={"field": f"{at}{name}"})
+            known = f"Valid parameters: {', '.join(kinds)}" if kinds else "No parameters are accepted here"
+            raise InvalidRequest(f"unknown parameter {at}{name}. {known}", detail={"field": f"{at}{name}"})
     for name in required:
         if name not in given:
-            raise InvalidRequest(f"{at}{name} is missing", detail={"field": f"{at}{name}"})
+            raise InvalidRequest(f"the required parameter {at}{name} is missing", detail={"field": f"{at}{name}"})

@@ -22,7 +22,7 @@ from tq.web.api.schemas import Anything, Base64, Choice, Flag, Many, Maybe, Numb
 from tq.web.api.tasks import NAME, UUID, written
 from tq.web.request_context import RequestContext
 
-FENCE: Final = Text(1, 19, "[0-9]+", "the fence of a grant")
+FENCE: Final = Text(1, 19, "[0-9]+", "the fencing token from the claim response")
 Id = Annotated[str, UUID]
 NOTE: Final = Text(0, limits.PROGRESS_NOTE_CHARS_MAX)
 

@@ -19,7 +19,7 @@ from tq.web.request_context import RequestContext
 from tq.web.svg.charts import WIDTH
 from tq.web.svg.timeline import NARROWEST
 
-KEY: Final = Text(32, 32, "[0-9a-f]{32}", "the key of a step")
+KEY: Final = Text(32, 32, "[0-9a-f]{32}", "a step key (32 lower-case hexadecimal digits)")
 PAGES_MAX: Final = 8
 """Of about a megabyte each."""
 SHOWN_MAX: Final = 200

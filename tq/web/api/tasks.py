@@ -51,9 +51,7 @@ from tq.web.api.schemas import (
 )
 from tq.web.request_context import RequestContext
 
-UUID: Final = Text(
-    32, 36, "[0-9a-fA-F]{8}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{12}", "a UUID, as of a task"
-)
+UUID: Final = Text(32, 36, "[0-9a-fA-F]{8}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{12}", "a UUID")
 NAME: Final = Name()
 
 
@@ -96,11 +94,11 @@ def written(value: Any) -> bytes:
     except UnicodeEncodeError:  # half a surrogate pair, which only an escape can write
         return json.dumps(value, separators=(",", ":")).encode()
     except (ValueError, RecursionError):
-        raise InvalidRequest.of("payload", "a value", "its numbers must fit into 64-bit floats") from None
+        raise InvalidRequest.of("payload", "a value", "must contain only numbers that fit in a 64-bit float") from None
 
 
 RATE: Final = Text(
-    3, 40, "[1-9][0-9]{0,5}/([1-9][0-9]{0,2})?(s|min|m|h|d)( burst [1-9][0-9]{0,5})?", "a rate, as 100/s or 1/10s"
+    3, 40, "[1-9][0-9]{0,5}/([1-9][0-9]{0,2})?(s|min|m|h|d)( burst [1-9][0-9]{0,5})?", "a rate such as 100/s or 1/10s"
 )
 RETRY: Final = Record(
     Retry,
@@ -232,7 +230,7 @@ FILTER: Final[dict[str, Kind]] = {
     "type": NAME,
     "queue": NAME,
     "tag": Name(limits.TAG_CHARS_MAX),
-    "id_prefix": Text(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the first digits of an id"),
+    "id_prefix": Text(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the first hexadecimal digits of a task ID"),
     "worker": NAME,
     "error": Line(),
     "place": Line(),
@@ -248,7 +246,7 @@ SomeFilter = Annotated[Filters, Group(FILTER, is_needed=True)]
 """For what changes tasks: a filter that is empty, as by a variable that is not set, must not mean all of them."""
 
 
-Cursor = Annotated[str | None, Text(1, 1_000, "[A-Za-z0-9_-]+", "what a list has answered")]
+Cursor = Annotated[str | None, Text(1, 1_000, "[A-Za-z0-9_-]+", "the `next` value of the previous page")]
 
 
 async def list_tasks(
@@ -287,7 +285,7 @@ def known_cursor(text: str | None) -> Iterator[None]:
     except InvalidRequest as error:
         if text is None or error.detail.get("field") != "cursor":
             raise
-        raise NotFound("there is no page behind this cursor: begin without one") from error
+        raise NotFound("the cursor is not valid for this list. Omit it to start from the first page") from error
 
 
 def place(text: str | None) -> bytes | None:
@@ -296,7 +294,7 @@ def place(text: str | None) -> bytes | None:
     try:
         return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except (ValueError, binascii.Error):
-        raise InvalidRequest.of("cursor", text, "must be what a list has answered as next") from None
+        raise InvalidRequest.of("cursor", text, "must be the `next` value of the previous page") from None
 
 
 async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
@@ -344,7 +342,7 @@ async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> Bytes:
         said = ": ".join(info.error[:2]) if info.error else info.reason or ""
         raise ENDS[info.state](f"task {id} is {info.state}{f': {said}' if said else ''}")
     if info.result is None:
-        raise NotFound(f"the result of task {id} is not kept any more")
+        raise NotFound(f"the result of task {id} is no longer stored. To keep results longer, raise result_ttl")
     return Bytes(info.result, info.result_content_type or CONTENT_TYPE_DEFAULT)
 
 
@@ -410,7 +408,7 @@ class Events:
         return {"queue": self.queue, "type": self.type, "kind": self.kinds or None}
 
 
-EVENT: Final = Text(3, 40, r"[0-9]{1,18}\.[0-9]{1,18}", "the id of an event")
+EVENT: Final = Text(3, 40, r"[0-9]{1,18}\.[0-9]{1,18}", "an event ID such as 42.0")
 After_ = Annotated[str | None, EVENT]
 
 

@@ -160,6 +160,6 @@ document.addEventListener("pointermove", (event) => {
   const count = Object.values(lines)[0].length;
   const index = Math.min(count - 1, Math.max(0, Math.round((event.clientX - box.left) / box.width * (count - 1))));
   const when = new Date((+chart.dataset.since + index * chart.dataset.step) * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
-  const said = Object.entries(lines).map(([name, values]) => `${name} ${values[index] ?? "?"}`).join(", ");
+  const said = Object.entries(lines).map(([name, values]) => `${name} ${values[index] ?? "?"}/s`).join(", ");
   chart.querySelector(".at").textContent = `${when}: ${said}`;
 });

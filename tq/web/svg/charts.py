@@ -55,6 +55,10 @@ class Line:
     values: list[float | None]
 
     @property
+    def label(self) -> str:
+        return "failed attempts" if self.name == "failed" else self.name
+
+    @property
     def last(self) -> float | None:
         return next((value for value in reversed(self.values) if value is not None), None)
 
@@ -109,7 +113,7 @@ def of_history(history: History) -> Chart:
     history = known(history)
     steps = len(history.submitted)
     size = max(1, -(-steps // POINTS_MAX))
-    series = {"in": history.submitted, "done": history.completed, "failed": history.failed}
+    series = {"submitted": history.submitted, "completed": history.completed, "failed": history.failed}
     values = {
         name: [None if v is None else v / history.step for v in grouped(counts, size)]
         for name, counts in series.items()

@@ -34,7 +34,9 @@ class Span:
 
     def __str__(self) -> str:
         took = plain(max(0.0, self.end - self.start))
-        return f"waited {took} for {self.what}" if self.kind == "after" else f"{self.kind} {took}"
+        if self.kind == "after":
+            return f"waited {took} for {self.what}"
+        return f"{'ran' if self.kind == 'ran' else 'queued'} for {took}"
 
 
 @attrs.frozen

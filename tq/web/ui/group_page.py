@@ -4,7 +4,6 @@ if they are few, else counted by type."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from tq.web.api.tasks import cursor_text, known_cursor, place
 from tq.web.overview import together, unless
 from tq.web.request_context import RequestContext
 from tq.web.svg import graph, timeline
+from tq.web.ui.render import without_state
 
 DRAWN_MAX: Final = 200
 CULPRITS_MAX: Final = 5
@@ -43,7 +43,7 @@ async def look(context: RequestContext, id: str, cursor: str | None, now: float,
     ids = [id for id, _state in culprits[:CULPRITS_MAX]]
     return {
         "group": group,
-        "why": _why(explained.why, ids),
+        "why": without_state(group.state, explained.why),
         "culprits": [task for task in await together(*[partial(_get, client, id) for id in ids]) if task],
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "ended": group.total - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in END_NAMES),
@@ -53,14 +53,6 @@ async def look(context: RequestContext, id: str, cursor: str | None, now: float,
         "members": page.tasks,
         "next": cursor_text(page.cursor),
     }
-
-
-def _why(sentence: str, ids: Sequence[str]) -> str:
-    """Without the state, and without the tasks that are shown below it."""
-    parts = (
-        sentence.partition(":")[2].strip().replace(", 0 of them without success", "").removesuffix(" have").split("; ")
-    )
-    return "; ".join(part for part in parts if not any(id.replace("-", "") in part for id in ids))
 
 
 async def _get(client: AsyncClient, id: str) -> TaskInfo | None:

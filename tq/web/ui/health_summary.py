@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, Literal
@@ -23,9 +24,15 @@ NOTABLE: Final = 0.1
 """A trend changes by this share within its time."""
 RARE: Final = 0.1
 """Tasks a second; fewer are told by the minute."""
-KEPT: Final = "What was accepted is kept."
+KEPT: Final = "Tasks that were already accepted remain stored."
 ALIKE_MAX: Final = 2
-STOPS_ALL: Final = ("not_formed", "removed", "no_majority", "no_leader")
+STOPS_ALL: Final = {
+    "not_formed": ("The cluster has not formed yet.", "It accepts no tasks until its other nodes have started."),
+    "removed": ("This node was removed from the cluster.", "Its data is out of date. Open the web UI of another node."),
+    "no_majority": ("The cluster has no quorum.", "It accepts no tasks, and this page may be out of date."),
+    "no_leader": ("The cluster has no leader.", "It accepts no tasks until a leader is elected."),
+}
+"""The headline and its explanation for each problem that makes the cluster unavailable."""
 
 Mood = Literal["well", "later", "now"]
 
@@ -46,32 +53,36 @@ def verdict(overview: Overview, numbers: Numbers) -> Verdict:
     if not urgent:
         said = _well(overview, numbers)
         if not problems:
-            return Verdict("well", "All is well.", said)
-        count = len(problems)
-        return Verdict(
-            "later",
-            "Everything is running.",
-            f"{said} {count} thing{'' if count == 1 else 's'} can wait until morning.",
-        )
+            return Verdict("well", "Healthy.", said)
+        return Verdict("later", f"Running, with {counted(len(problems), 'non-urgent problem')}.", said)
     first = next((problem for problem in urgent if problem.code in STOPS_ALL), problems[0])
     if first.code in STOPS_ALL:
-        text, more = first.text.partition(": ")[::2]
-        return Verdict("now", f"{text}.", f"{capitalized(more)}. {KEPT}")
+        text, more = STOPS_ALL[first.code]
+        return Verdict("now", text, f"{more} {KEPT}")
     down = [problem for problem in urgent if problem.code == "node_down"]
     if down:
         names = " and ".join(problem.about for problem in down)
-        lose = overview.status.get("may_lose") or 0
-        rest = "One more may fail." if lose == 1 else f"{lose} more may fail." if lose else "No other may fail now."
-        return Verdict("now", f"{names} {'is' if len(down) == 1 else 'are'} down, the others go on.", rest)
+        rest = f"The cluster is still available. {fault_tolerance(overview.status.get('may_lose') or 0)}"
+        return Verdict("now", f"Node {names} is down." if len(down) == 1 else f"Nodes {names} are down.", rest)
     more_urgent = sum(1 for problem in urgent if problem is not first)
-    others = f" {more_urgent} more need{'s' if more_urgent == 1 else ''} somebody." if more_urgent else ""
-    text, more = _sentence(first).partition(", and ")[::2]
+    others = f" {counted(more_urgent, 'more urgent problem')}." if more_urgent else ""
+    text, more, *_ = *re.split(r"\. |, and ", _sentence(first), maxsplit=1), ""
     return Verdict(
         "now",
         text if text.endswith(".") else f"{text}.",
-        f"{capitalized(more)} Nothing is lost.{others}".strip(),
+        f"{capitalized(more)} No tasks were lost.{others}".strip(),
         first.since,
     )
+
+
+def fault_tolerance(failures: int) -> str:
+    """Return a sentence that states how many node failures the cluster tolerates."""
+    return f"Tolerates {counted(failures, 'node failure')}." if failures else "Cannot tolerate a node failure."
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a count with its noun, such as ``1 task`` or ``1,200 tasks``."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def foremost(problems: Sequence[Problem], most: int) -> list[Problem]:
@@ -96,13 +107,12 @@ def capitalized(text: str) -> str:
 
 def _well(overview: Overview, numbers: Numbers) -> str:
     if numbers.oldest_queue:
-        waits = f"the oldest has waited for {plain(numbers.oldest_s)}"
+        waits = f"The oldest pending task has waited {plain(numbers.oldest_s)}."
     else:
-        waits = "only paused queues wait" if numbers.waiting else "nothing waits"
+        waits = "Only paused queues have pending tasks." if numbers.waiting else "No tasks are pending."
     if numbers.done_rate:
-        speed = _speed(numbers.done_rate)
-        return f"{speed}, {waits}." if numbers.oldest_queue else f"{speed}, and {waits}."
-    return f"{capitalized(waits)}." if overview.queues else "There are no tasks yet."
+        return f"Completing {_speed(numbers.done_rate)}. {waits}"
+    return waits if overview.queues else "There are no tasks yet."
 
 
 def _speed(rate: float) -> str:
@@ -166,7 +176,7 @@ def _share(history: History) -> float | None:
 def _trend(history: History, waiting: int) -> str:
     """Over TREND_STEPS, as long as the last minute goes the same way."""
     if not waiting:
-        return "empty"
+        return "no backlog"
     if len(history.waiting) <= TREND_STEPS or waiting < FEW:
         return ""
     before, lately = history.waiting[-1 - TREND_STEPS], history.waiting[-1 - LATELY_STEPS]
@@ -174,5 +184,5 @@ def _trend(history: History, waiting: int) -> str:
         return ""
     fewer_a_second = (before - waiting) / (TREND_STEPS * history.step)
     if before - waiting > waiting * NOTABLE and lately > waiting:
-        return f"empty in {plain(waiting / fewer_a_second)}"
-    return "growing" if waiting - before > before * NOTABLE and lately < waiting else "as many as before"
+        return f"clears in about {plain(waiting / fewer_a_second)}"
+    return "growing" if waiting - before > before * NOTABLE and lately < waiting else "steady"

@@ -29,7 +29,7 @@ from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsu
 from tq.model.enums import AGAIN_HEADER
 from tq.model.task_spec import JSON
 from tq.observability.diagnostics import filter_of_group, problems_of
-from tq.observability.node_diagnostics import may_lose, newcomers
+from tq.observability.node_diagnostics import Problem, newcomers
 from tq.system import RealRandom
 from tq.util.redact import masked
 from tq.web.api import crons, jobs, queues, steps, tasks
@@ -40,8 +40,8 @@ from tq.web.overview import LEADER_S, look, together, unless
 from tq.web.request_context import RequestContext
 from tq.web.svg import charts
 from tq.web.ui import group_page, promise_form
-from tq.web.ui.health_summary import capitalized, foremost, numbers, verdict
-from tq.web.ui.render import Renderer, command
+from tq.web.ui.health_summary import KEPT, STOPS_ALL, capitalized, counted, fault_tolerance, foremost, numbers, verdict
+from tq.web.ui.render import Renderer, command, without_state
 from tq.web.ui.suggestions import advice, first_submit
 from tq.web.ui.truncate import LINE_END, editable
 
@@ -55,8 +55,8 @@ HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 NAV: Final = (
-    ("/", "Overview"), ("/queues", "Queues"), ("/tasks", "Tasks"), ("/failures", "Failures"), ("/crons", "Schedules"), ("/workers", "Workers"), ("/cluster", "Cluster"), ("/keys", "Keys"),
-    ("/audit", "Audit"),
+    ("/", "Overview"), ("/queues", "Queues"), ("/tasks", "Tasks"), ("/failures", "Failures"), ("/crons", "Schedules"), ("/workers", "Workers"), ("/cluster", "Cluster"), ("/keys", "API keys"),
+    ("/audit", "Audit log"),
 )  # fmt: skip
 ADMINS: Final = ("/keys", "/audit")
 TASKS_SHOWN: Final = 50
@@ -77,14 +77,17 @@ SAID_BYTES_MAX: Final = 600
 SEE_OTHER: Final = 303
 FOREVER: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
 WORDS: Final = {
-    "retry_tasks": ("Retry", "They run again, attempts from 0."),
-    "cancel_tasks": ("Cancel", "Waiting ones end at once; handlers of running ones are asked to stop."),
-    "purge_tasks": ("Delete", "Payloads, results and attempts are deleted. This cannot be undone."),
+    "retry_tasks": ("Retry", "The tasks will run again, with their attempt counts reset."),
+    "cancel_tasks": ("Cancel", "Running tasks will be asked to stop. All other tasks will be cancelled immediately."),
+    "purge_tasks": (
+        "Delete",
+        "The tasks will be deleted with their payloads, results and attempts. This cannot be undone.",
+    ),
 }
 TITLES: Final = {
-    "UNAVAILABLE": "No broker can answer this now.",
-    "NOT_FOUND": "It is not here.",
-    "PERMISSION_DENIED": "Your key may not do this.",
+    "UNAVAILABLE": "The cluster is unavailable",
+    "NOT_FOUND": "Not found",
+    "PERMISSION_DENIED": "Permission denied",
 }
 
 
@@ -158,14 +161,14 @@ class Pages:
         path = request.url.path
         if path.endswith("/"):
             return self._moved(_own(path.rstrip("/") or "/"))
-        return self.trouble(request, NotFound("there is no such page"))
+        return self.trouble(request, NotFound("no page exists at this address"), title="Page not found")
 
-    def trouble(self, request: Request, error: TqError, look_for: str = "") -> Response:
+    def trouble(self, request: Request, error: TqError, look_for: str = "", title: str = "") -> Response:
         """look_for: what may stand in the arguments of tasks."""
-        title = TITLES.get(error.code, "This did not work.")
+        title = title or TITLES.get(error.code, "The request failed")
         values = {"title": title, "error": error, "advice": "", "look_for": look_for}
         if error.code == "UNAVAILABLE":
-            values["advice"] = "This page goes on asking. What was accepted stays on the disks of the brokers."
+            values["advice"] = f"This page retries automatically. {KEPT}"
         return self._rendered(request, None, "trouble.html", error.status, **values)
 
     def _rendered(
@@ -223,7 +226,7 @@ class Pages:
         return self._rendered(
             screen.request, screen, "overview.html", verdict=said, first=first, others=[one for one in found.problems if one not in first], numbers=now,
             chart=None if found.history is None else charts.of_history(found.history), queues=_by_wait(found.queues),
-            workers=found.workers, cluster=found.status, lose=may_lose(found.status["may_lose"]), seen=self._seen(found.status),
+            workers=found.workers, cluster=found.status, lose=fault_tolerance(found.status["may_lose"]), seen=self._seen(found.status),
             lately=_lately(found.history), mood=said.mood, changes=changes, first_submit=first_submit(found.workers),
         )  # fmt: skip
 
@@ -369,9 +372,10 @@ class Pages:
 
     async def _cluster(self, screen: Screen) -> Response:
         status = await screen.context.client.cluster_status()
+        problems = problems_of(status, (), ())
         return self._rendered(
-            screen.request, screen, "cluster.html", cluster=status, problems=problems_of(status, (), ()),
-            newcomers=newcomers(status), lose=_leads(status), seen=self._seen(status),
+            screen.request, screen, "cluster.html", cluster=status, problems=problems,
+            newcomers=newcomers(status), lose=_leads(status, problems), seen=self._seen(status),
         )  # fmt: skip
 
     async def _audit(self, screen: Screen) -> Response:
@@ -395,8 +399,8 @@ class Pages:
         for found_by in by_name:
             if (await client.list(limit=1, **found_by)).tasks:
                 return RedirectResponse(self._renderer.tasks_url(**found_by), SEE_OTHER)
-        nothing = NotFound(f"there is no task, queue, type or error {text[:100]!r}")
-        return self.trouble(screen.request, nothing, look_for=text)
+        nothing = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
+        return self.trouble(screen.request, nothing, look_for=text, title="No results")
 
     # ---- buttons -------------------------------------------------------------------------------------
 
@@ -405,7 +409,7 @@ class Pages:
         request = screen.request
         name = request.path_params["operation"]
         if name not in WORDS:
-            raise NotFound("there is no such button")
+            raise NotFound("the web UI has no action at this address")
         given = {key: value for key, value in request.query_params.multi_items() if value}
         within = given.pop("within", "")
         if within:
@@ -425,7 +429,7 @@ class Pages:
         form = await read_form(screen.request)
         operation = BY_NAME.get(screen.request.path_params["operation"])
         if operation is None or operation.method == "GET":
-            raise NotFound("there is no such button")
+            raise NotFound("the web UI has no action at this address")
         back = _own(form.pop("back", ["/"])[0])
         counted = form.pop("of", ["0"])[0]
         once = form.pop(ONCE, [""])[0]
@@ -455,7 +459,9 @@ class Pages:
             try:
                 payload = celery_tasks.sent_anew(payload, form.get("payload", [shown])[0].encode())
             except ValueError as error:
-                return self._told(f"/tasks/{before.id}", f"!These are no arguments: {error}. Nothing was submitted.")
+                return self._told(
+                    f"/tasks/{before.id}", f"!The task was not submitted, because the arguments are invalid: {error}."
+                )
         elif "payload" in form and shown is not None:
             text = form["payload"][0].replace("\r\n", "\n")  # browsers write line ends as they like
             if text != LINE_END.sub("\n", shown):
@@ -463,7 +469,10 @@ class Pages:
                     if before.content_type == JSON:
                         json.loads(text)
                 except ValueError as error:
-                    return self._told(f"/tasks/{before.id}", f"!This is not JSON: {error}. Nothing was submitted.")
+                    return self._told(
+                        f"/tasks/{before.id}",
+                        f"!The task was not submitted, because the payload is not valid JSON: {error}.",
+                    )
                 payload = text.replace("\n", next(iter(LINE_END.findall(shown)), "\n")).encode()
         headers = {name: text for name, text in before.headers.items() if name != AGAIN_HEADER}
         spec = TaskSpec(
@@ -471,7 +480,7 @@ class Pages:
             retry=None if before.attempts_max is None else Retry(before.attempts_max), content_type=before.content_type or CONTENT_TYPE_DEFAULT,
         )  # fmt: skip
         made = await of_form(screen.context.client, form.get(ONCE, [""])[0], "again", {"spec": spec}).submit_spec(spec)
-        return self._told(f"/tasks/{made.id}", "Submitted as a new task: this one.")
+        return self._told(f"/tasks/{made.id}", RESUBMITTED)
 
     async def _answer(self, screen: Screen) -> Response:
         """To a question of a function."""
@@ -485,7 +494,9 @@ class Pages:
             is_new = await client.complete(asked.id, tasks.written(answer), content_type=JSON)
         except TqError as error:
             return self._told(back, f"!{capitalized(error.message)}")
-        return self._told(back, "Answered." if is_new else "It had this answer already.")
+        return self._told(
+            back, "Promise completed." if is_new else "The promise was already completed with this result."
+        )
 
     # ---- keys ----------------------------------------------------------------------------------------
 
@@ -590,7 +601,7 @@ def _form_text(task: TaskInfo) -> str | None:
 
 def _why(task: TaskInfo, text: str) -> str:
     """Without what stands beside it: the state, and the last error."""
-    return text.removeprefix(task.state).lstrip(":, ").partition("; last error: ")[0]
+    return without_state(task.state, text).partition("; last error: ")[0]
 
 
 def _lately(history: History | None) -> dict[str, tuple[float, float, float]]:
@@ -627,13 +638,15 @@ STATES_SHOWN: Final = (
 )
 
 
-def _leads(status: Mapping[str, Any]) -> str:
-    leader, lose = status["cluster"].get("leader"), status["may_lose"]
-    if not leader:
-        return "No node leads"
+def _leads(status: Mapping[str, Any], problems: Sequence[Problem]) -> str:
+    for problem in problems:
+        if problem.code in STOPS_ALL:
+            return f"Unavailable. {STOPS_ALL[problem.code][0]}"
+    health = "Degraded" if any(problem.urgency == "now" for problem in problems) else "Healthy"
+    leader = status["cluster"]["leader"]
     if len(status["nodes"]) == 1:
-        return f"{leader} is the only node."
-    return f"{leader} leads. {f'{lose} more' if lose else 'No other'} {'node' if lose < 2 else 'nodes'} may fail."
+        return f"{health}. {leader} is the only node."
+    return f"{health}. Leader: {leader}. {fault_tolerance(status['may_lose'])}"
 
 
 def _part(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
@@ -687,21 +700,28 @@ def _said(name: str, form: Mapping[str, list[str]], answer: Any) -> str:
     """What a button has done, in a sentence."""
     if isinstance(answer, Job):
         if name == "stop_job":
-            return "It is stopped." if answer.end == "stopped" else "It was over before."
-        many = f"{PAST[answer.verb]} {answer.done:,} task{'' if answer.done == 1 else 's'}"
-        return f"{many}." if answer.finished else f"{many}; there are more, {answer.verb} again."
+            return "Bulk operation stopped." if answer.end == "stopped" else "The bulk operation had already finished."
+        many = f"{PAST[answer.verb]} {counted(answer.done, 'task')}"
+        return f"{many}." if answer.finished else f"{many}. More tasks match, so repeat the action."
     if name == "run_task_again":
-        return "Submitted as a new task: this one."
+        return RESUBMITTED
     if isinstance(answer, tasks.State):
-        return f"The task is {answer.state} now." if name != "purge_task" else "The task is deleted."
+        return f"The task is now {answer.state}." if name != "purge_task" else "Task deleted."
     if name == "run_cron":
-        return "Its task is submitted."
+        return "Submitted the schedule's task."
     about = form.get("name") or form.get("key") or form.get("to") or [""]
-    return f"{about[0]}: {DONE.get(name, 'done')}."
+    return DONE.get(name, "Done.").format(about[0])
 
 
+RESUBMITTED: Final = "Submitted a new task, which is shown below."
 PAST: Final = {"cancel": "Cancelled", "retry": "Retried", "purge": "Deleted"}
 DONE: Final = {
-    "pause_cron": "paused", "resume_cron": "resumed", "drain_worker": "finishes what it runs, and ends",
-    "pause_queue": "paused", "resume_queue": "resumed", "set_queue": "saved", "revoke_key": "revoked", "transfer_leadership": "leads now",
-}  # fmt: skip
+    "pause_cron": "Schedule {} paused.",
+    "resume_cron": "Schedule {} resumed.",
+    "drain_worker": "The worker is draining. It will exit after its running tasks finish.",
+    "pause_queue": "Queue {} paused.",
+    "resume_queue": "Queue {} resumed.",
+    "set_queue": "Saved the settings of queue {}.",
+    "revoke_key": "API key {} revoked.",
+    "transfer_leadership": "{} is now the leader.",
+}

@@ -44,17 +44,17 @@ class Field:
         try:
             value = loads(text)
         except (ValueError, RecursionError):
-            raise InvalidRequest.of(self.label or "the answer", text, WORDS[self.kind]) from None
+            raise InvalidRequest.of(self.label or "the result", text, WORDS[self.kind]) from None
         fits = text in self.choices if self.choices else self.kind == "json" or type(value) in TYPES[self.kind]
         if not fits:
-            raise InvalidRequest.of(self.label or "the answer", text, WORDS[self.kind])
+            raise InvalidRequest.of(self.label or "the result", text, WORDS[self.kind])
         return value
 
 
 TYPES: Final[dict[str, tuple[type, ...]]] = {"yes_no": (bool,), "integer": (int,), "number": (int, float)}
 WORDS: Final = {
-    "yes_no": "must be true or false", "choice": "must be one of those that are offered", "integer": "must be a whole number",
-    "number": "must be a number", "json": "must be JSON",
+    "yes_no": "must be true or false", "choice": "must be one of the listed options", "integer": "must be an integer",
+    "number": "must be a number", "json": "must be valid JSON",
 }  # fmt: skip
 
 
@@ -71,7 +71,7 @@ def asked(task: TaskInfo) -> Asked | None:
     try:
         question = json.loads(task.payload or b"{}")["question"]
     except (ValueError, RecursionError, KeyError, TypeError):
-        question = "Your answer"
+        question = "Complete this promise"
     text = question if isinstance(question, str) else json.dumps(question, ensure_ascii=False, indent=2)
     return Asked(text, fields_of(schema_in(task)))
 
@@ -127,7 +127,9 @@ def read(fields: Sequence[Field], form: Mapping[str, Sequence[str]]) -> Any:
             if field.may_be_null:
                 found[field.label] = None
         elif text == "" and field.kind != "text":
-            raise InvalidRequest(f"{field.label or 'the answer'} is missing", detail={"field": field.label})
+            raise InvalidRequest(
+                f"{field.label or 'the result'} is required. Enter a value", detail={"field": field.label}
+            )
         else:
             found[field.label] = field.read(text)
     return found.get("") if fields[0].name == WHOLE else found

@@ -26,14 +26,14 @@ from tq.util.time_format import moment, plain
 from tq.web.api.routes import BY_NAME
 from tq.web.api.tasks import is_id
 from tq.web.svg.charts import Line
-from tq.web.ui.health_summary import RARE, capitalized
+from tq.web.ui.health_summary import RARE, capitalized, counted
 from tq.web.ui.truncate import Excerpts, readable
 
 HERE: Final = Path(__file__).parents[1]
 TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 
-NOW: Final = "now"
+NOW: Final = "just now"
 HEX_ID: Final = re.compile(r"\b([0-9a-f]{32})\b")
 CLOCK_S_MAX: Final = 14 * 3_600
 """Of a moment that is told by the clock."""
@@ -59,7 +59,7 @@ class Renderer:
             undefined=jinja2.StrictUndefined,
         )  # fmt: skip
         self._engine.filters.update(
-            ago=self._ago, age=self._age, clock=self._clock_time, moment=moment, span=plain, count=count, short=short, rate=rate, speed=speed, linked=self.linked, change=change_words, told=told, why=why, standing=standing, axis=axis, bytes=size, series=series, clock_text=time_of_day, mark=mark_words, what=what, spans=spans,
+            ago=self._ago, age=self._age, clock=self._clock_time, moment=moment, span=plain, count=count, counted=counted, short=short, rate=rate, speed=speed, linked=self.linked, change=change_words, told=told, why=why, standing=standing, axis=axis, bytes=size, series=series, clock_text=time_of_day, mark=mark_words, what=what, spans=spans,
             facts=facts, progress=progress_words, host=host, plain_number=plain_number, capitalize_first=capitalized,
         )  # fmt: skip
         self._engine.globals.update(
@@ -142,10 +142,10 @@ def filled(template: str, values: Mapping[str, str]) -> str:
 def carried(excerpt: Excerpts, data: bytes, content_type: str | None) -> Markup:
     """A payload or result."""
     if not data:
-        return Markup('<p class="soft">empty</p>')
+        return Markup('<p class="soft">Empty</p>')
     text = readable(data, content_type)
     body = (
-        Markup('<p class="soft">not text</p>')
+        Markup('<p class="soft">Binary data</p>')
         if text is None
         else Markup('<pre tabindex="0">{}</pre>').format(excerpt(text))
     )
@@ -155,6 +155,11 @@ def carried(excerpt: Excerpts, data: bytes, content_type: str | None) -> Markup:
 def count(number: int | None) -> str:
     """Nothing for nothing: a table of zeros says nothing."""
     return f"{number:,}" if number else ""
+
+
+def without_state(state: str, explanation: str) -> str:
+    """Remove the state from the start of an explanation, because the page shows it as a badge."""
+    return explanation.removeprefix(state).lstrip(":,. ")
 
 
 def short(number: int) -> str:
@@ -172,7 +177,7 @@ def rate(number: float | None) -> str:
 
 
 def spans(lengths: Sequence[float | None]) -> list[str]:
-    return ["none" if length is None else plain(length) for length in lengths]
+    return ["no data" if length is None else plain(length) for length in lengths]
 
 
 def axis(number: float) -> str:
@@ -206,7 +211,7 @@ def time_of_day(epoch: float) -> str:
 
 
 def series(lines: Sequence[Line]) -> str:
-    return json.dumps({line.name: [None if v is None else round(v, 1) for v in line.values] for line in lines})
+    return json.dumps({line.label: [None if v is None else round(v, 1) for v in line.values] for line in lines})
 
 
 def mark_words(mark: Mark) -> str:
@@ -214,23 +219,23 @@ def mark_words(mark: Mark) -> str:
     by = f" by {facts['by']}" if facts.get("by") else ""
     match mark.kind:
         case "leader":
-            return f"{facts.get('node') or facts.get('leader') or 'another node'} leads"
+            return f"{facts.get('node') or facts.get('leader') or 'another node'} became the leader"
         case "queue_paused":
-            return f"{facts.get('queue')} paused{by}"
+            return f"queue {facts.get('queue')} paused{by}"
         case "queue_resumed":
-            return f"{facts.get('queue')} resumed{by}"
+            return f"queue {facts.get('queue')} resumed{by}"
         case "queue_set":
-            return f"{facts.get('queue')} set{by}"
+            return f"settings of queue {facts.get('queue')} changed{by}"
         case "workers":
-            return f"workers run {facts['app_version'] or 'tq ' + str(facts['version'])}"
+            return f"workers started running {facts['app_version'] or 'tq ' + str(facts['version'])}"
     return mark.kind.replace("_", " ")
 
 
 CHANGES: Final = {
-    "queue.set": "set", "cron.set": "set schedule", "cron.pause": "paused schedule", "cron.resume": "resumed schedule", "cron.remove": "removed schedule",
-    "cron.run": "ran schedule", "key.create": "made key", "key.revoke": "revoked key", "key.rotate": "renewed key", "tasks.cancel": "cancelled tasks",
-    "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped a job", "worker.drain": "drained", "cluster.transfer": "let another node lead",
-    "cluster.replace": "replaced a node",
+    "queue.set": "configured queue", "cron.set": "saved schedule", "cron.pause": "paused schedule", "cron.resume": "resumed schedule", "cron.remove": "removed schedule",
+    "cron.run": "ran schedule", "key.create": "created API key", "key.revoke": "revoked API key", "key.rotate": "rotated API key", "tasks.cancel": "cancelled tasks",
+    "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped bulk operation", "worker.drain": "drained worker", "cluster.transfer": "transferred leadership",
+    "cluster.replace": "replaced node",
 }  # fmt: skip
 
 
@@ -238,7 +243,7 @@ def change_words(change: Change) -> str:
     if change.outcome:
         return f"requested {change.what}, which failed:"
     if change.what == "queue.set" and "paused" in change.facts:
-        return "paused" if change.facts["paused"] else "resumed"
+        return "paused queue" if change.facts["paused"] else "resumed queue"
     return CHANGES.get(change.what, change.what)
 
 
@@ -269,22 +274,22 @@ def what(task: TaskInfo) -> str:
     if task.error:
         return f"{task.error[0]}: {task.error[1]}"[:120]
     if task.state == "running" and task.worker:
-        return f"on {task.worker}"
+        return f"on worker {task.worker}"
     if task.state == "completed" and task.started_at and task.ended_at:
-        return f"took {plain(task.ended_at - task.started_at)}"
+        return f"ran for {plain(task.ended_at - task.started_at)}"
     return REASONS.get(task.reason or "", task.reason or "")
 
 
 REASONS: Final = {
-    "poison": "its worker was lost too often",
-    "deadline": "its deadline passed",
-    "unmet": "a task that it depends on did not end as needed",
-    "unneeded": "it was for a failure that did not happen",
+    "poison": "too many workers were lost while running it",
+    "deadline": "deadline exceeded",
+    "unmet": "a dependency did not have the required outcome",
+    "unneeded": "error handler not needed: nothing failed",
     "members": "some members did not complete",
-    "replaced": "a later task took its place",
-    "asleep": "its function waits",
-    "unanswered": "it waits for an answer",
-    "abandoned": "it was left open, and nothing more was added",
+    "replaced": "replaced by a newer task",
+    "asleep": "suspended: sleeping, or waiting for a task or promise",
+    "unanswered": "promise waiting to be completed",
+    "abandoned": "abandoned: the group was never closed",
 }
 """Of tasks and groups that have no error of their own."""
 

@@ -11,6 +11,7 @@ from tq.client.models import WorkerInfo
 from tq.observability.diagnostics import limit_advice
 from tq.util.shell_quote import command
 from tq.util.suggest import near_work
+from tq.web.ui.health_summary import capitalized
 
 SAMPLE: Final = "echo"
 """Of ``tq.samples``."""
@@ -30,18 +31,28 @@ def advice(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | None) -> li
     """facts: of ``explain``. workers: None where nobody knows them now."""
     match facts["state"]:
         case "pending" if facts.get("paused"):
-            return [Advice("It starts when the queue is resumed", command("tq queues resume {}", facts["queue"]))]
+            return [Advice("Resume the queue to let this task start", command("tq queues resume {}", facts["queue"]))]
         case "pending" if facts.get("has_worker") is False:
             return _without_worker(facts["type"], facts["queue"], workers or ())
         case "pending" if limited := limit_advice(facts):
-            return [Advice(f"More workers do not help: {limited[0]}", limited[1])]
+            return [
+                Advice(
+                    f"Adding workers will not help, because a limit is blocking this task. {capitalized(limited[0])}",
+                    limited[1],
+                )
+            ]
         case "pending" if facts.get("ahead"):
             return [
-                Advice("More workers, or more slots in each, take more at a time", "tq worker MODULE --concurrency N")
+                Advice(
+                    "To run more tasks concurrently, add workers or raise their concurrency",
+                    "tq worker MODULE --concurrency N",
+                )
             ]
         case "dead" | "cancelled" if facts.get("is_undone"):
             refused = dict.fromkeys(type_ for _id, type_, _why in facts.get("refused_undos", ()))
-            return [Advice(f"Do by hand what {type_} would have done") for type_ in refused]
+            return [
+                Advice(f"The compensation {type_} could not be submitted. Undo its step manually") for type_ in refused
+            ]
         case "dead":
             return _of_dead(facts.get("reason"))
     return []
@@ -71,19 +82,17 @@ def _is_called(name: str) -> bool:
 def _without_worker(type: str, queue: str, workers: Sequence[WorkerInfo]) -> list[Advice]:
     near = near_work(workers, type)
     start = Advice(f"Start a worker that has a handler for {type}", command("tq worker MODULE --queues {}", queue))
-    return [*([Advice(near[0].upper() + near[1:])] if near else []), start]
+    return [*([Advice(capitalized(near))] if near else []), start]
 
 
 def _of_dead(reason: str | None) -> list[Advice]:
     match reason:
         case "poison":
-            return [
-                Advice("Its handler may end the process that it runs in: look into the worker's log before a retry")
-            ]
+            return [Advice("This task may be crashing its worker process. Check the worker's log before you retry it")]
         case "deadline":
-            return [Advice("A retry starts the deadline again")]
+            return [Advice("Retrying the task restarts its deadline")]
         case "permanent" | "futile":
-            return [Advice("A retry helps when the cause is mended")]
+            return [Advice("Fix the cause of the error, then retry the task")]
         case "unmet":
-            return [Advice("A retry runs what it waited for again, too")]
+            return [Advice("Retrying this task also retries its failed dependencies")]
     return []

@@ -14,7 +14,7 @@ from tq.errors import TqError
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Send the tasks that wait in the outbox to the brokers, until SIGTERM or Ctrl-C."
+    help = "Relay tasks from the outbox to the brokers. Runs until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         # Values are validated in `handle`: argparse would quote a misplaced database address with its password, and
@@ -53,9 +53,9 @@ class Command(BaseCommand):  # type: ignore[misc]
         if options["status"]:
             self.stdout.write(admin.report(database).text())
         elif retry is not None:
-            self.stdout.write(f"to be sent again: {admin.retry(database, retry)}")
+            self.stdout.write(f"rows queued for sending: {admin.retry(database, retry)}")
         elif drop is not None:
-            self.stdout.write(f"removed: {admin.drop(database, drop)}")
+            self.stdout.write(f"rows deleted: {admin.drop(database, drop)}")
         elif options["once"]:
             Relay(database, target).send()
         else:

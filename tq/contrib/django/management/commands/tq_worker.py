@@ -24,14 +24,14 @@ from tq.worker.run import Options, main, new_name
 def whole(least: int, most: int = limits.DURATION_MS_MAX // 1000) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if not text.isdecimal() or not least <= int(text) <= most:
-            raise ArgumentTypeError(f"{text!r} is no whole number from {least} to {most:,}")
+            raise ArgumentTypeError(f"{text!r} is not an integer from {least} to {most:,}")
         return int(text)
 
     return parse
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Run the tasks that this project has enqueued, until SIGTERM or Ctrl-C."
+    help = "Start a tq worker for this project's tasks. Runs until SIGTERM or Ctrl-C."
     requires_system_checks = ()  # the worker loads the code itself, and with --reload waits for it to be mended
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -84,10 +84,13 @@ class Command(BaseCommand):  # type: ignore[misc]
     def handle(self, *args: Any, **options: Any) -> None:
         alias = options["backend"]
         if alias not in framework.task_backends.settings:
-            raise CommandError(f"TASKS has no backend {alias!r}; it has {', '.join(framework.task_backends.settings)}")
+            aliases = ", ".join(framework.task_backends.settings)
+            raise CommandError(f"the TASKS setting has no backend {alias!r}. Set `--backend` to one of: {aliases}")
         work = getattr(framework.task_backends[alias], "app", None)
         if not isinstance(work, Work):
-            raise CommandError(f'TASKS[{alias!r}] is no backend of tq: its BACKEND is "tq.contrib.django.TqBackend"')
+            raise CommandError(
+                f'TASKS[{alias!r}] is not a tq backend. Set its BACKEND to "tq.contrib.django.TqBackend"'
+            )
         name = options["name"] or new_name(uuid.uuid4().hex[:8])
         queues, memory_mb = options["queues"], options["max_memory_mb"]
         os.environ[WORKER] = name
