@@ -28,9 +28,9 @@ def test_one_bad_entry_keeps_none_from_running(page: Page, tmp_path: Path) -> No
     assert not (tmp_path / "never").exists()
     assert not (tmp_path / "all").exists(), "it is not time for it"
     if page.place.is_tq:
-        page.logged("e-no-time is left out", beat)
-        page.logged("django_celery_beat.schedulers:DatabaseScheduler is not run now", beat)
-        page.logged("the cluster runs 2 entries, this process 3", beat)
+        page.logged("invalid schedule entry e-no-time", beat)
+        page.logged("django_celery_beat.schedulers:DatabaseScheduler will not run", beat)
+        page.logged("cluster runs 2 schedule entries, and this beat process runs 3", beat)
     worker.end()
 
 

@@ -141,7 +141,7 @@ class Reader:
         if kind == "broker":
             eventually("the broker serves", self.serves, process)
         else:
-            sign = b"the outbox is looked after" if kind == "outbox" else b"session opened"  # of a worker
+            sign = b"outbox relay started" if kind == "outbox" else b"session opened"  # of a worker
             eventually("it has begun", lambda: sign in process.log.read_bytes(), process, 60)
 
     def stop(self, name: str) -> None:

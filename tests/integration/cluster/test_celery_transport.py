@@ -160,7 +160,7 @@ def test_the_cluster_runs_the_schedule_without_beat(
     beat.start()
     eventually("it has handed over", lambda: len(client.crons()) == 3, beat)
     eventually(
-        "it keeps what has a name that is taken", lambda: "a schedule for report has this name" in beat.tail(), beat
+        "it keeps what has a name that is taken", lambda: "schedule with this name, for report" in beat.tail(), beat
     )
     assert client.get_cron("yearly").type == "report"
     eventually(

@@ -103,7 +103,7 @@ def test_what_is_said_of_a_queue(app: Celery, client: Client, caplog: pytest.Log
     late, waits = (app.send_task(f"{MODULE}.add", (1, 1), queue="limited", countdown=n) for n in (0, 3600))
     assert client.wait(late.id, timeout=SOON).state == "expired"
     assert client.get(waits.id).state == "scheduled", "a countdown is no time in a queue"
-    assert "tq does not obey x-max-length of queue limited" in caplog.text
+    assert "ignores the argument x-max-length of queue limited" in caplog.text
 
 
 def test_monitors_leave_no_queue(app: Celery, client: Client) -> None:

@@ -61,10 +61,10 @@ def test_a_worker_says_what_it_cannot_begin_with(ground: Ground) -> None:
     )
     for number, (arguments, why) in enumerate(
         [
-            ([], "TASKS['default'] is no backend of tq"),
-            (["--backend", "mail"], "TASKS has no backend 'mail'; it has default"),
-            (["--drain", "-1"], "'-1' is no whole number from 0"),
-            (["--concurrency", "0"], "'0' is no whole number from 1 to 1,000"),
+            ([], "TASKS['default'] is not a tq backend"),
+            (["--backend", "mail"], "'mail'. Set `--backend` to one of: default"),
+            (["--drain", "-1"], "'-1' is not an integer from 0"),
+            (["--concurrency", "0"], "'0' is not an integer from 1 to 1,000"),
         ]
     ):
         argv = [sys.executable, "-m", "django", "tq_worker", "--settings", "settings", *arguments]

@@ -356,7 +356,7 @@ def test_what_is_wrong_is_a_problem(web: Web, method: str, path: str, body: byte
 def test_people_get_a_page_where_programs_get_a_problem(web: Web) -> None:
     page = web.ask("GET", "//queue", Accept="text/html,*/*;q=0.8")
     assert (page.status, page.headers["content-type"]) == (404, "text/html; charset=utf-8")
-    assert b"There is no such page" in page.body
+    assert b"Page not found" in page.body
     for path in ("//queue", "/queue"):
         assert web.ask("GET", path, Accept="*/*").json["code"] == "NOT_FOUND"
 

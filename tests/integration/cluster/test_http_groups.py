@@ -57,6 +57,6 @@ def test_a_large_group_is_counted_by_type(web: Web, client: Client, queue: str) 
     group, _ids = submit(client, queue, 300)
     page = web.ask("GET", f"//groups/{group}").body.decode()
     assert "<svg data-live" not in page
-    assert "By type" in page
+    assert "Members by type" in page
     assert "<dd>300</dd>" in page
     assert f"/groups/{group}?cursor=" in page

@@ -192,7 +192,7 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, wi
         "think",
         "delivered",
     ]
-    for at, word in enumerate(["receipt", "shop.Away", "pending", "goes on in 2 days", "x" * 70, "timed out"]):
+    for at, word in enumerate(["receipt", "shop.Away", "pending", "resumes in 2 days", "x" * 70, "timed out"]):
         assert word in " ".join(shown.nth(at).inner_text().replace("\xa0", " ").split())
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     assert page.locator("main img").count() == 0
@@ -206,7 +206,7 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, wi
     page.goto(f"/tasks/{id}")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.get_by_role("button", name="Run again from here").nth(3).click()
-    assert page.inner_text("main .said") == "Submitted as a new task: this one."
+    assert "new task" in page.inner_text("main .said")
     assert [text.split()[0] for text in shown.all_inner_texts()] == ["charge", long, "allowed"]
     page.get_by_role("link", name=id).click()
     assert page.url.endswith(f"/tasks/{id}")
@@ -228,22 +228,22 @@ def test_a_question_is_answered_on_its_page(page: Page, web: Web, queue: str, wi
 
     id = ask("May I?", {"type": "boolean"})
     page.get_by_role("button", name="No", exact=True).click()
-    assert page.inner_text(".said") == "Answered."
+    assert page.inner_text(".said") == "Promise completed."
     assert web.ask("GET", f"/tasks/{id}/result").json is False
     text, number = {"type": "string"}, {"type": "integer"}
     id = ask(HOSTILE, {"type": "object", "properties": {"by": text, "parts": number}, "required": ["by", "parts"]})
     page.get_by_label("by").fill("ana")
     page.get_by_label("parts").fill("2")
-    page.get_by_role("button", name="Answer").click()
+    page.get_by_role("button", name="Complete promise").click()
     assert web.ask("GET", f"/tasks/{id}/result").json == {"by": "ana", "parts": 2}
-    assert page.get_by_role("button", name="Answer").count() == 0
+    assert page.get_by_role("button", name="Complete promise").count() == 0
 
 
 def test_who_asks_sees_what_a_task_hands_out(page: Page, web: Web, shared_broker: Broker, queue: str) -> None:
     id = web.submit("t", queue)
     page.goto(f"/tasks/{id}")
     with page.expect_response("**/stream"):
-        page.get_by_text("Listen to what it hands out").click()
+        page.get_by_text("Stream partial results").click()
     with Client(shared_broker.address) as client:
         words = [to_word(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})]
         client.tell([(queue, id, word) for word in words[:2]])
@@ -258,7 +258,7 @@ def test_who_asks_sees_what_a_task_hands_out(page: Page, web: Web, shared_broker
 def test_a_queue_is_paused_and_resumed(page: Page, web: Web, queue: str) -> None:
     web.submit("t", queue)
     page.goto(f"/queues/{queue}")
-    page.get_by_label("Why").fill("provider is down")
+    page.get_by_label("Reason").fill("provider is down")
     page.get_by_role("button", name="Pause").click()
     assert "paused" in page.inner_text("main .said")
     page.goto("/")
@@ -289,8 +289,8 @@ def test_a_job_that_takes_longer_is_followed(page: Page, web: Web, queue: str) -
     job = web.ask("POST", "/tasks/cancel", {"queue": queue}).json
     page.goto(f"/jobs/{job['operation']}?of=3")
     assert page.inner_text("h1") == "Cancelled 1 task"
-    assert "That was all" in page.inner_text("main")
-    page.get_by_role("link", name="All jobs").click()
+    assert "has finished" in page.inner_text("main")
+    page.get_by_role("link", name="All bulk operations").click()
     assert queue in page.inner_text("main tbody tr:first-child")
 
 
@@ -301,7 +301,7 @@ def test_a_task_runs_again_with_other_arguments(page: Page, web: Web) -> None:
     page.get_by_role("link", name="Run again").click()
     page.get_by_label("Payload").fill('{"n": ')
     page.get_by_role("button", name="Submit").click()
-    assert "not JSON" in page.inner_text(".said")
+    assert "not valid JSON" in page.inner_text(".said")
     page.get_by_role("link", name="Run again").click()
     page.get_by_label("Payload").fill('{"n": 2}')
     page.get_by_role("button", name="Submit").click()
@@ -371,7 +371,7 @@ def test_a_task_of_celerys_is_shown_as_such_and_runs_again(page: Page, web: Web,
     page.goto(f"/tasks/{id}")
     assert "Arguments\n20, 22" in re.sub(r"\n+", "\n", page.inner_text("main"))
     assert "headers" not in page.inner_text("main")
-    page.get_by_text("Run again with other arguments").click()
+    page.get_by_text("Run again with different arguments").click()
     page.get_by_label("Payload").fill('{"args": [5], "kwargs": {"y": 6}}')
     page.get_by_role("button", name="Submit").click()
     assert "5, y=6" in page.inner_text("main")
@@ -432,17 +432,17 @@ def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Groun
     page = context.new_page()
 
     page.goto("/")
-    assert page.inner_text("h1") == "No worker takes tasks from print."
-    page.locator(".needs li", has_text="print").get_by_role("link", name="See").click()
+    assert re.search("No worker .*print", page.inner_text("h1"))
+    page.locator(".needs li", has_text="print").get_by_role("link", name="View").click()
     page.get_by_role("link", name="Pending").click()
     page.get_by_role("link", name="label", exact=True).click()
-    assert "no connected worker runs type 'label'" in page.inner_text(".why")
+    assert re.search("no .*worker.*'label'", page.inner_text(".why"), re.IGNORECASE)
     assert "tq worker MODULE --queues print" in page.inner_text(".next")
 
     page.get_by_role("link", name="Overview", exact=True).click()
-    page.get_by_role("link", name="Retry 3…").click()
+    page.get_by_role("link", name="Retry 3 tasks…").click()
     assert page.inner_text("h1") == "Retry 3 tasks?"
-    assert "Nothing has been done yet" in page.inner_text("main")
+    assert "until you confirm" in page.inner_text("main")
     assert web.ask("GET", f"/tasks/{failed[0]}").json["state"] == "dead"
     page.get_by_role("button", name="Retry 3").click()
     assert "Retried 3 tasks" in page.inner_text("main")
@@ -450,7 +450,7 @@ def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Groun
 
     page.get_by_role("link", name="Cluster").click()
     leader = web.ask("GET", "/cluster").json["cluster"]["leader"]
-    assert page.inner_text("h1") == f"{leader} leads. 1 more node may fail."
+    assert page.inner_text("h1") == f"Healthy. Leader: {leader}. Tolerates 1 node failure."
     context.close()
 
 

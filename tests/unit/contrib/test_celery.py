@@ -179,7 +179,7 @@ def test_priorities_go_as_there(broker: MemoryBroker) -> None:
         sent = [task.apply_async(("",), priority=priority, queue="q") for priority in (0, 1, 9)]
         assert [result.tq.status().priority for result in sent] == priorities
         assert task.apply_async(("",), queue="q").tq.status().priority in (None, 150)
-    with pytest.raises(ConfigError, match="where 9 is first"):
+    with pytest.raises(ConfigError, match=r'priorities=.*"rabbitmq".*"redis"'):
         Celery("x", priorities="sqs")  # type: ignore[arg-type]
 
 
@@ -290,37 +290,36 @@ def test_a_time_limit_and_an_ignored_result(broker: MemoryBroker) -> None:
     ("options", "named"),
     [
         ({"rate_limit": "10/s"}, "rate_limit='10/s'"),
-        ({"serializer": "pickle"}, "serializer='pickle': it is 'json' in tq"),
-        ({"acks_late": False}, "acks_late=False: it is True in tq"),
+        ({"serializer": "pickle"}, "serializer='pickle'.*serializer='json'"),
+        ({"acks_late": False}, "acks_late=False.*acks_late=True"),
         ({"max_retries": None}, "max_retries=None"),
         ({"base": object}, "base="),
     ],
 )
 def test_what_is_not_here_is_refused_by_name(options: dict[str, Any], named: str) -> None:
-    with pytest.raises(Unsupported) as caught:
+    with pytest.raises(Unsupported, match=named):
         Celery("x").task(lambda: None, **{"name": "x", **options})
-    assert named in caught.value.message
 
 
 def test_nor_other_things_of_celery(broker: MemoryBroker) -> None:
     assert not hasattr(add, "subtask")
     for use in (lambda: app.conf, lambda: add.apply_async((1,), link=add), lambda: add.subtask([])):
-        with pytest.raises(Unsupported, match=r"tq does not"):
+        with pytest.raises(Unsupported, match=r"Celery\.conf|link=|Task\.subtask"):
             use()
     with pytest.raises(Unsupported, match="expires"):
         add.apply_async((1,), expires=broker.now)
     with pytest.raises(NotFound, match="no task 'nobody'"):
         app.send_task("nobody")
-    with pytest.raises(ConfigError, match="its own brokers"):
+    with pytest.raises(ConfigError, match="broker='redis://localhost'"):
         Celery("x", broker="redis://localhost")
-    with pytest.raises(ConfigError, match="leave it out"):
+    with pytest.raises(ConfigError, match="backend='rpc://'"):
         Celery("x", backend="rpc://")
 
 
 def test_names_of_the_module_and_of_what_it_gives(broker: MemoryBroker) -> None:
-    with pytest.raises(ImportError, match=r"celery has 'shared_task', but tq does not: use @app.task"):
+    with pytest.raises(ImportError, match=r"celery\.shared_task.*@app\.task"):
         from tq.contrib.celery import shared_task  # type: ignore[attr-defined]  # noqa: F401
     with pytest.raises(ImportError, match="cannot import name 'shred_task'"):
         from tq.contrib.celery import shred_task  # type: ignore[attr-defined]  # noqa: F401
-    with pytest.raises(Unsupported, match="a result of Celery has 'collect'"):
+    with pytest.raises(Unsupported, match=r"AsyncResult\.collect"):
         add.delay(1, 2).collect()

@@ -144,7 +144,7 @@ def test_what_is_refused() -> None:
         chord([add.s(1, 1)]).apply_async()
     with pytest.raises(Unsupported, match=r"set\(countdown=...\)"):
         group(add.s(1, 1)).apply_async(countdown=60)
-    with pytest.raises(Unsupported, match="use a chain"):
+    with pytest.raises(Unsupported, match=r"task\.s\(\.\.\.\) \| next\.s\(\)"):
         add.s(1, 1).link(add.s(1))
 
 

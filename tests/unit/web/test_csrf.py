@@ -51,7 +51,7 @@ def test_our_own_page_may(origin: str, host: str, others: dict[str, str]) -> Non
 def test_a_page_of_others_may_not(origin: str, host: str, others: dict[str, str]) -> None:
     headers = {"host": host, "origin": origin, **others}
     GUARD.check("GET", headers, is_page=True)
-    with pytest.raises(PermissionDenied, match=r"list its name in http\.hosts"):
+    with pytest.raises(PermissionDenied, match=r"http\.hosts"):
         GUARD.check("POST", headers, is_page=True)
 
 

@@ -48,7 +48,7 @@ def test_an_address_of_something_else_does_not_show_its_password() -> None:
 
 
 def test_a_database_of_redis_is_a_queue_here() -> None:
-    with pytest.raises(ConfigError, match=r"leave out the /1, and set task_default_queue"):
+    with pytest.raises(ConfigError, match=r"/1 .*task_default_queue"):
         parse("tq://:secret@a:1/1")
 
 

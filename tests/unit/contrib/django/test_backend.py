@@ -172,7 +172,7 @@ def test_a_call_by_hand_needs_only_its_arguments(worker: MemoryBroker) -> None:
     assert add.get_result(good).return_value == 2
     error = worker.client.get(bad).error
     assert error is not None
-    assert error[1].startswith("the payload is no call of a Django task")
+    assert '{"args": [...], "kwargs": {...}}' in error[1]
 
 
 def test_on_commit_it_is_submitted_with_the_transaction(broker: MemoryBroker) -> None:

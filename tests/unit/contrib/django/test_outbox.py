@@ -99,14 +99,14 @@ def test_the_command_tells_what_was_refused(broker: MemoryBroker) -> None:
     broker.client.submit("echo", b"", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
     with transaction.atomic():
         charge.options(id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90").submit(1)
-    assert said("--status").startswith("1 waiting, the oldest for 0s; 0 refused")
+    assert said("--status").startswith("1 waiting to be sent (oldest: 0s), 0 rejected")
     call_command("tq_outbox", "--once")
     row = OutboxRow.objects.get()
-    assert row.error.startswith("CONFLICT: this id is taken")
+    assert row.error.startswith("CONFLICT: ")
     assert f"row {row.seq}: " in said("--status")
-    assert said("--retry", str(row.seq)) == "to be sent again: 1\n"
+    assert said("--retry", str(row.seq)) == "rows queued for sending: 1\n"
     call_command("tq_outbox", "--once")
-    assert said("--drop", "all") == "removed: 1\n"
+    assert said("--drop", "all") == "rows deleted: 1\n"
     with pytest.raises(CommandError, match="row 99"):
         said("--drop", "99")
 

@@ -62,7 +62,7 @@ def test_and_never_if_it_is_rolled_back(broker: MemoryBroker) -> None:
 def test_what_is_no_task_is_refused(broker: MemoryBroker) -> None:
     """Nothing would ever be submitted."""
     for wrong in (greet.submit, lambda: greet.submit("Ada"), greet.submit("Ada")):
-        with pytest.raises(TypeError, match=r"write on_commit\(task\).submit"):
+        with pytest.raises(TypeError, match=r"on_commit\(task\).submit"):
             on_commit(wrong)  # type: ignore[arg-type]
 
 

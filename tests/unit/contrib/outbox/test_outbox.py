@@ -211,7 +211,7 @@ def test_what_is_refused_stays_with_its_error(url: str, connection: sqlite3.Conn
     assert arguments(broker) == [b"other", b'{"number":2}']
     report = admin.report(open_database(url))
     assert [row.error.split(":")[0] for row in report.rows] == ["CONFLICT", "INVALID"]
-    assert "0 waiting; 2 refused\nrow 1: " in report.text()
+    assert "0 waiting to be sent, 2 rejected\nrow 1: " in report.text()
     assert admin.retry(open_database(url), 1) == 1
     assert admin.drop(open_database(url), admin.ALL) == 1
     assert rows(connection) == 1
@@ -235,7 +235,7 @@ def test_what_may_have_run_is_not_sent_after_the_memory_of_brokers(
     Relay(url, app).send()
     (row,) = admin.report(open_database(url)).rows
     assert row.task == unknown.id
-    assert "it may have run" in row.error
+    assert "may have run" in row.error
     assert {task.id for task in broker.client.list().tasks} == {known.id, new.id}
 
 

@@ -61,9 +61,9 @@ def test_more_than_a_request_may_have_is_never_unpacked() -> None:
 @pytest.mark.parametrize(
     ("coding", "sent", "says"),
     [
-        ("gzip", DATA, "the body is not gzip"),
-        ("gzip", gzip.compress(DATA)[:-1], "its end is missing"),
-        ("br", DATA, "send gzip, deflate, or none"),
+        ("gzip", DATA, "decompress.*gzip"),
+        ("gzip", gzip.compress(DATA)[:-1], "truncated"),
+        ("br", DATA, "'br'.*gzip or deflate"),
     ],
 )
 def test_what_is_not_what_it_says(coding: str, sent: bytes, says: str) -> None:

@@ -26,18 +26,18 @@ def test_it_says_when_each_waited_and_for_what_and_when_it_ran() -> None:
     last = task("mail", "waiting", "fetch", "resize")
     assert told(last, second, first) == {
         "mail": ["waited 1 min for resize, fetch"],
-        "fetch": ["waited 1 s", "ran 9 s"],
-        "resize": ["waited 10 s for fetch", "waited 2 s", "ran 1 min"],
+        "fetch": ["queued for 1 s", "ran for 9 s"],
+        "resize": ["waited 10 s for fetch", "queued for 2 s", "ran for 1 min"],
     }
 
 
 def test_what_never_ran_has_waited() -> None:
-    assert told(task("a", "cancelled", ended_at=107.0)) == {"a": ["waited 7 s"]}
-    assert told(task("a", "pending", started_at=101.0), now=105.0) == {"a": ["waited 5 s"]}, "it is tried again"
+    assert told(task("a", "cancelled", ended_at=107.0)) == {"a": ["queued for 7 s"]}
+    assert told(task("a", "pending", started_at=101.0), now=105.0) == {"a": ["queued for 5 s"]}, "it is tried again"
 
 
 def test_a_clock_that_is_behind_turns_nothing_round() -> None:
-    assert told(task("a", "running", started_at=101.0), now=90.0) == {"a": ["ran 0 s"]}
+    assert told(task("a", "running", started_at=101.0), now=90.0) == {"a": ["ran for 0 s"]}
 
 
 def test_no_bar_leaves_the_picture() -> None:

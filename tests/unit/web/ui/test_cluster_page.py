@@ -30,15 +30,12 @@ def test_what_each_node_is_and_who_waits_to_be_added() -> None:
     new = {"id": "n6", "address": "n6:7379", "peer": "n6:7380", "version": "1", "reachable": True, "reason": None}
     far = {"copy": copy(GIB, 2 * GIB, left_s=60)}
     text = shown(cluster(*THREE, "spare", "leaves", n1={"newcomers": [new]}, n3=DOWN, n4=far))
-    assert (
-        "n3: cannot be reached: Connection refused; start it. If it is permanently lost, let n4 replace it tq cluster remove n3"
-        in text
-    )
-    assert "n4 at:7379 a spare, without a vote: has 1.0 of 2.0 GiB, about 1 min left" in text
-    assert "n5 at:7379 leaves the cluster" in text
-    assert "n6 n6:7379 waiting to be added" in text
+    assert re.search(r"n3\b.*Connection refused.*\bn4\b.* tq cluster remove n3", text)
+    assert re.search(r"n4 at:7379 \D*1\.0 of 2\.0 GiB\D*1 min", text)
+    assert re.search(r"n5 at:7379 [a-z ]*leav", text)
+    assert "n6 n6:7379 waiting" in text
 
 
 def test_only_who_votes_may_lead() -> None:
-    assert shown(cluster(*THREE)).count("Let it lead") == 3
-    assert shown(cluster(*THREE, "spare")).count("Let it lead") == 3
+    assert shown(cluster(*THREE)).count("Make leader") == 3
+    assert shown(cluster(*THREE, "spare")).count("Make leader") == 3

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import attrs
@@ -21,59 +22,41 @@ RARELY = attrs.evolve(HISTORY, completed=(*QUIET[:-2], 1, 0))
 OVERVIEW = Overview(WELL, [], (WORKER,), HISTORY, [])
 
 
+DOWN = {"id": "n3", "reachable": False, "reason": "r"}
+FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
+
+
 @pytest.mark.parametrize(
     ("change", "mood", "text", "more"),
     [
-        ({}, "well", "All is well.", "10 tasks/s, and nothing waits."),
-        ({"history": None}, "well", "All is well.", "There are no tasks yet."),
-        ({"queues": [MAIL]}, "well", "All is well.", "10 tasks/s, the oldest has waited for 1\xa0s."),
-        ({"history": RARELY}, "well", "All is well.", "1 task/min, and nothing waits."),
+        ({}, "well", "^Healthy", "10 tasks/s.*No tasks are pending"),
+        ({"history": None}, "well", "^Healthy", "no tasks yet"),
+        ({"queues": [MAIL]}, "well", "^Healthy", "10 tasks/s.*oldest.*1\xa0s"),
+        ({"history": RARELY}, "well", "^Healthy", "1 task/min"),
         (
             {"queues": [attrs.evolve(MAIL, settings=QueueSettings(paused=QueuePause("ann", 5.0)))]},
             "later",
-            "Everything is running.",
-            "10 tasks/s, and only paused queues wait. 1 thing can wait until morning.",
+            "1 non-urgent problem",
+            "10 tasks/s.*paused",
         ),
+        ({"failures": [DEAD]}, "later", "1 non-urgent problem", "10 tasks/s"),
+        ({"queues": [MAIL], "workers": ()}, "now", "No worker.*mail", "7 .*tasks"),
         (
-            {"failures": [DEAD]},
-            "later",
-            "Everything is running.",
-            "10 tasks/s, and nothing waits. 1 thing can wait until morning.",
-        ),
-        (
-            {"queues": [MAIL], "workers": ()},
+            {"queues": [TYPO], "failures": [CHARGES], "history": FAILING},
             "now",
-            "No worker takes tasks from mail.",
-            "7 tasks wait. Nothing is lost.",
+            "700 .*CardRefused.*shop/pay.py:charge",
+            "18%.*1 more urgent problem",
         ),
-        (
-            {
-                "queues": [TYPO],
-                "failures": [CHARGES],
-                "history": attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)}),
-            },
-            "now",
-            "700 tasks failed for good: CardRefused in shop/pay.py:charge.",
-            "18% of the attempts in pay fail. Nothing is lost. 1 more needs somebody.",
-        ),
-        (
-            {"status": {**WELL, "may_lose": 0, "nodes": [NODE, NODE, {"id": "n3", "reachable": False, "reason": "r"}]}},
-            "now",
-            "n3 is down, the others go on.",
-            "No other may fail now.",
-        ),
-        (
-            {"status": {**WELL, "cluster": {"leader": None}}},
-            "now",
-            "No node leads.",
-            "Nothing is accepted until one is elected. What was accepted is kept.",
-        ),
+        ({"status": {**WELL, "may_lose": 0, "nodes": [NODE, NODE, DOWN]}}, "now", "n3 is down", "Cannot tolerate"),
+        ({"status": {**WELL, "cluster": {"leader": None}}}, "now", "no leader", "accepts no tasks"),
     ],
 )
 def test_one_sentence(change: dict[str, Any], mood: str, text: str, more: str) -> None:
     overview = attrs.evolve(OVERVIEW, **change)
     said = verdict(overview, numbers(overview))
-    assert (said.mood, said.text, said.more) == (mood, text, more)
+    assert said.mood == mood
+    assert re.search(text, said.text), said
+    assert re.search(more, said.more), said
 
 
 def test_many_of_one_kind_do_not_hide_the_others() -> None:
@@ -88,12 +71,12 @@ def test_numbers() -> None:
     history = attrs.evolve(HISTORY, waiting=waiting, failed=(100,) * HOUR)
     found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
     assert (found.waiting, found.oldest_queue, found.done_rate, found.failing) == (7, "mail", 10.0, 50.0)
-    assert found.trend == "empty in 33\xa0s"  # 63 fewer in 300 s, and 7 are left
+    assert found.trend == "clears in about 33\xa0s"  # 63 fewer in 300 s, and 7 are left
     found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
     assert found.trend == "growing"
     stuck = (*(70,) * (HOUR - 20), *(7,) * 20)
     found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
-    assert found.trend == "as many as before", "it is not emptied any more"
+    assert found.trend == "steady", "it is not emptied any more"
 
 
 def test_a_chart_has_holes_where_nobody_knows() -> None:

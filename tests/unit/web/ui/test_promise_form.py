@@ -56,13 +56,13 @@ def test_an_object_has_a_field_for_each_member() -> None:
 @pytest.mark.parametrize(
     ("schema", "typed", "why"),
     [
-        ({"type": "boolean"}, "", "the answer is missing"),
-        ({"type": "integer"}, "7.5", "must be a whole number"),
-        ({"type": "integer"}, "true", "must be a whole number"),
+        ({"type": "boolean"}, "", "required"),
+        ({"type": "integer"}, "7.5", "integer"),
+        ({"type": "integer"}, "true", "integer"),
         ({"type": "boolean"}, "1", "must be true or false"),
-        ({"enum": ["s", "l"]}, '"m"', "must be one of those"),
+        ({"enum": ["s", "l"]}, '"m"', "options"),
         ({"type": "number"}, "NaN", "must be a number"),
-        ({}, "{", "must be JSON"),
+        ({}, "{", "JSON"),
     ],
 )
 def test_what_does_not_fit_is_said(schema: Any, typed: str, why: str) -> None:

@@ -46,7 +46,7 @@ def test_what_was_changed(facts: dict[str, Any], said: str) -> None:
 
 def test_who_has_paused_a_queue_is_said_so() -> None:
     said = [change_words(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES]
-    assert said == ["paused", "resumed", "set"]
+    assert said == ["paused queue", "resumed queue", "configured queue"]
 
 
 PAUSES: list[dict[str, Any]] = [{"paused": True}, {"paused": False}, {"rate": "5/s"}]
@@ -81,4 +81,4 @@ def test_a_list_says_in_words_why_tasks_without_an_error_ended() -> None:
     with_error = {Reason.NONE, Reason.ATTEMPTS, Reason.PERMANENT, Reason.FUTILE}
     assert set(REASONS) == {reason.name.lower() for reason in Reason if reason not in with_error}
     task = TaskInfo(id="id", type="t", queue="q", state="skipped", priority=150, reason="unmet")
-    assert what(task) == "a task that it depends on did not end as needed"
+    assert what(task) == REASONS["unmet"]

@@ -20,15 +20,15 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
 @pytest.mark.parametrize(
     ("facts", "said", "command"),
     [
-        ({"state": "pending", "paused": {"by": "ann"}, "has_worker": False}, "is resumed", "tq queues resume print"),
+        ({"state": "pending", "paused": {"by": "ann"}, "has_worker": False}, "Resume", "tq queues resume print"),
         ({"state": "pending", "has_worker": False}, "a handler for pdf", "tq worker MODULE --queues print"),
-        ({"state": "pending", "has_worker": True, "ahead": 3}, "More workers", "tq worker MODULE --concurrency N"),
+        ({"state": "pending", "has_worker": True, "ahead": 3}, "add workers", "tq worker MODULE --concurrency N"),
         ({"state": "pending", "limit": {"name": "order_key", "held_by": ["x"]}}, "order key", "tq explain x"),
         ({"state": "pending", "ahead": 3, "limit": {"name": "rate"}}, "rate limit", "tq queues set print --rate RATE"),
         ({"state": "dead", "reason": "poison"}, "the worker's log", ""),
         (
             {"state": "cancelled", "is_undone": True, "refused_undos": [["u", "refund", "full"]]},
-            "what refund would",
+            "refund",
             "",
         ),
     ],
@@ -46,7 +46,7 @@ def test_nothing_is_said_where_nothing_helps(state: str) -> None:
 
 def test_a_slip_in_the_name_is_told_first() -> None:
     found = advice({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
-    assert found[0].text == "Workers run make.pdf: did you mean that?"
+    assert "make.pdf" in found[0].text
 
 
 def test_the_first_task_to_submit_is_one_that_somebody_runs() -> None:

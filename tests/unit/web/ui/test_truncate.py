@@ -68,11 +68,11 @@ def test_a_step_says_what_became_of_its_undo() -> None:
     states = {"u1": "pending", "u2": "pending", "u4": "completed", "u5": "dead"}
     known = {id: TaskInfo(id, "refund", "q", state, 150) for id, state in states.items()}
     shown = page(Shown(drawn(steps, known, 3.0), 0, False))
-    assert shown.count("undone by refund: pending") == 1
-    assert shown.count("not undone: this id is taken &lt;") == 1
-    assert shown.count("can be undone") == 1
-    assert shown.count("undone by refund<") == 1
-    assert shown.count("not undone: refund is dead") == 1
+    assert shown.count("compensation refund is pending") == 1
+    assert shown.count("not compensated: this id is taken &lt;") == 1
+    assert shown.count("has compensation") == 1
+    assert shown.count("compensated by refund<") == 1
+    assert shown.count("not compensated: refund is dead") == 1
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -98,7 +98,7 @@ def test_errors_headers_tags_and_what_it_waits_for() -> None:
 def test_what_a_failed_attempt_has_logged_stands_by_itself() -> None:
     error = with_log(["ValueError", "x", "Traceback: …"], ["12:00:00.000 info shop: paid"])
     shown = page(error=tuple(error))
-    assert '<summary>Last lines of its log</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
+    assert '<summary>Last log lines</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
     assert '<summary>Traceback</summary><pre tabindex="0">Traceback: …</pre>' in shown
 
 
