@@ -263,7 +263,7 @@ class Either:
     def read(self, field: str, value: Any) -> Any:
         name = next((name for kind, name in _NAMES.items() if isinstance(value, kind)), "")
         if name not in self.kinds:
-            raise InvalidRequest.of(field, value, f"must be a JSON {' or '.join(self.kinds)}")
+            raise InvalidRequest.of(field or "body", value, f"must be a JSON {' or '.join(self.kinds)}")
         return self.kinds[name].read(field, value)
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
