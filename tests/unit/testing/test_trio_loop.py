@@ -156,6 +156,6 @@ def test_a_loop_that_breaks_down_is_told() -> None:
 
         trio.lowlevel.current_trio_token().run_sync_soon(crash)
 
-    with pytest.raises(InternalError, match="has ended"), memory_broker() as broker:  # noqa: PT012
+    with pytest.raises(InternalError, match=r"event loop .* crashed"), memory_broker() as broker:  # noqa: PT012
         broker.worker(found)
         broker.client.wait(broker.client.submit("breaks").id, 5)

@@ -275,7 +275,7 @@ def test_the_kernel_ends_it_with_its_worker_whatever_it_does(tmp_path: Path) -> 
     program = f"""
 import os, socket, subprocess, sys
 sys.path.insert(0, {os.getcwd()!r})
-from tests.unit.worker.executors.test_child import Wire, pipe, until_exists
+from tests.unit.worker.executors.test_child import Wire, until_exists
 from pathlib import Path
 wire = Wire()
 wire.receive()

@@ -49,7 +49,7 @@ def test_everything_that_is_raised_is_an_outcome(error: BaseException) -> None:
     outcome, (told, _permanent, _after) = call(plain(handler), b"", a_context())
     assert outcome == FAIL
     assert "in handler" in told[2]
-    assert "/frame.py" not in told[2], "our own frames are none of the reader's business"
+    assert "/invoke.py" not in told[2], "our own frames are none of the reader's business"
 
 
 def test_our_own_stop_is_told_apart_from_one_that_the_handler_made_up() -> None:
@@ -81,7 +81,7 @@ async def test_an_async_handler_too() -> None:
     outcome, (told, _permanent, _after) = await on_trio(bad)
     assert outcome == FAIL
     assert "in bad" in told[2]
-    assert "/frame.py" not in told[2]
+    assert "/invoke.py" not in told[2]
     assert (await on_trio(group))[1][0][0] == "ExceptionGroup"
 
 

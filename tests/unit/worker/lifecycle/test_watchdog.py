@@ -88,6 +88,6 @@ def test_it_finds_the_task_and_the_line_that_hold_a_thread() -> None:
     trio.run(acall, Handler("shop.t", blocks, "async", ""), b"", a_context(7, "shop.t"), trio.Cancelled)
     (said,) = found
     assert (said["type"], said["id"]) == ("shop.t", a_context(7).id)
-    assert "test_watch.py" in said["at"]
+    assert "test_watchdog.py" in said["at"]
     assert " in blocks: looker." in said["at"]
     assert "await" in said["hint"]
