@@ -105,7 +105,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("samples", "worker"): {"tq.worker.handlers", "tq.worker.context"},
     ("cli", "protocol"): {"tq.protocol.addresses"},
     ("cli", "broker"): {"tq.broker.run", "tq.broker.doctor", "tq.broker.server.addresses", "tq.broker.offline"},
-    ("cli", "worker"): {"tq.worker.run"},
+    ("cli", "worker"): {"tq.worker.run", "tq.worker.lifecycle.import_errors"},
     ("cli", "contrib"): {"tq.contrib.outbox"},
     ("cli", "web"): {"tq.web.server"},
     ("cli", "sim"): {"tq.sim.verify"},

@@ -346,9 +346,9 @@ def sync(
 
     Example: tq cron sync mail:app --prune
     """
-    import tq.worker.run
+    from tq.worker.lifecycle import import_errors
 
-    app = tq.worker.life.loading.load_told(app_path.name(module)).app
+    app = import_errors.load_told(app_path.name(module)).app
     if not hasattr(app, "crons"):
         fail(f"{module} has no tq.App")
     specs = app.crons

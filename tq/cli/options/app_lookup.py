@@ -16,9 +16,9 @@ def check(app: str, type: str, payload: bytes, content_type: str) -> str:
         ConfigError: no such module or app. BadParameter: it has no such task, or the
             task cannot be called with this payload.
     """
-    import tq.worker.run
+    from tq.worker.lifecycle import import_errors
 
-    found = tq.worker.life.loading.load_told(app_path.name(app)).app
+    found = import_errors.load_told(app_path.name(app)).app
     tasks = getattr(found, "tasks", None)
     if tasks is None:
         raise typer.BadParameter(f"{app} has no tq.App", param_hint="--app")
