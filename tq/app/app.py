@@ -257,7 +257,9 @@ class App(Shared):
         name = options.get("name") or _name_of(function)
         _check_function(name, function)
         if name in self._promises:
-            raise ConfigError(f"{name!r} is taken by a promise: give the task another name")
+            raise ConfigError(
+                f"cannot register task {name!r}: a promise already has this name. Give the task a different `name=`."
+            )
         definition = Definition(name, function, options.get("codec") or self.codec)
         sent = {option: value for option, value in options.items() if option not in RUNS}
         kind = AsyncTask if definition.is_async else Task
@@ -304,7 +306,10 @@ class App(Shared):
             ```
         """
         if name in self._promises or name in self._tasks:
-            raise ConfigError(f"{name!r} is taken: give the promise another name")
+            raise ConfigError(
+                f"cannot declare promise {name!r}: a task or another promise already has this name. Choose a "
+                "different name."
+            )
         promise = self._promises[name] = Promise(self, name, type, options)
         return promise
 
@@ -493,7 +498,7 @@ class App(Shared):
         """
         client = self._async_client_here()
         if client is None:
-            raise InvalidState("the app is not open in this event loop: use it inside `async with app:`")
+            raise InvalidState("the app is not open in this event loop. Make this call inside `async with app:`.")
         return client
 
     def _async_client_here(self) -> AsyncClient | None:
@@ -545,9 +550,9 @@ def _name_of(function: Any) -> str:
         return name_of(function)
     except AttributeError:
         why = (
-            "has no name: say @app.task(name=...)"
+            "has no name to use as the task type. Set one with `app.task(name=...)`."
             if callable(function)
-            else "is not a function; pass options by name, as in @app.task(queue=...)"
+            else "is not a function. Pass options as keyword arguments, as in `@app.task(queue=...)`."
         )
         raise ConfigError(f"{function!r} {why}") from None
 
@@ -555,12 +560,13 @@ def _name_of(function: Any) -> str:
 def _check_function(name: str, function: Any) -> None:
     if isinstance(function, classmethod) or not callable(function):
         raise ConfigError(
-            f"task {name}: {function!r} is not a function; declare a module-level function or a static method"
+            f"cannot register task {name}: {function!r} is not a function. Use a module-level function or a static "
+            "method."
         )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise ConfigError(
-            f"task {name}: it is a generator, and a task must return its result: return a list, or submit a task for "
-            "each item"
+            f"cannot register task {name}: it is a generator function, but a task must return its result. Return a "
+            "list, or submit a task for each item."
         )
 
 
@@ -568,12 +574,18 @@ def _executor(definition: Definition, options: Mapping[str, Any]) -> Executor | 
     executor, runtime = options.get("executor"), options.get("runtime")
     if definition.is_async:
         if executor is not None:
-            raise ConfigError(f'task {definition.name} is async def: choose its loop, runtime="trio" or "asyncio"')
+            raise ConfigError(
+                f"task {definition.name} cannot have `executor=` because it is an `async def` function. Choose its "
+                'event loop with `runtime="trio"` or `runtime="asyncio"`.'
+            )
         if runtime is not None and runtime not in RUNTIMES:
-            raise ConfigError(f'task {definition.name} has runtime={runtime!r}: use "trio" or "asyncio"')
+            raise ConfigError(f'task {definition.name} has the unknown `runtime={runtime!r}`. Use "trio" or "asyncio".')
         return RUNTIMES[runtime or "trio"]
     if runtime is not None:
-        raise ConfigError(f"task {definition.name} is not async def: runtime= is for async def only")
+        raise ConfigError(
+            f"task {definition.name} cannot have `runtime=` because it is not an `async def` function. Use "
+            "`executor=` to choose where a `def` function runs."
+        )
     if executor not in (None, "thread", "process"):
-        raise ConfigError(f'task {definition.name} has executor={executor!r}: use "thread" or "process"')
+        raise ConfigError(f'task {definition.name} has the unknown `executor={executor!r}`. Use "thread" or "process".')
     return executor or "thread"

@@ -13,7 +13,9 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
+from tq.app.options import SUBMITTED
 from tq.app.serialization.annotations import signature_of
+from tq.client.name_hints import OPTION_HINTS
 from tq.errors import InvalidRequest
 
 NOTHING: Final = inspect.Parameter.empty
@@ -104,14 +106,19 @@ class Parameters:
         first that is free. Raises InvalidRequest."""
         if wanted is not None:
             if wanted not in self.names or wanted in self._vars() or wanted in kwargs:
-                raise self._refused(wanted, f"has no free argument {wanted!r} for the result; it has {self._list()}")
+                raise self._refused(
+                    wanted,
+                    f"cannot receive the previous result in `result_to={wanted!r}`: that parameter does not exist or "
+                    f"already has a value ({self._list()})",
+                )
             return wanted
         for name in (*self.places, *self.required):
             if name not in kwargs:
                 return name
         raise self._refused(
             None,
-            "takes no argument for the result of the task before it: pass a complete call, as in then(task.task())",
+            "has no parameter left for the previous task's result. To run it without that result, use "
+            "`then(task.task(...))`.",
         )
 
     def bind_beside(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], other: str) -> dict[str, Any]:
@@ -131,10 +138,12 @@ class Parameters:
             return
         name = next(iter(more))
         if name in self._filled:
-            raise self._refused(name, f"gets {name!r} from the worker; it cannot be submitted")
+            raise self._refused(
+                name, f"cannot be submitted with argument {name!r}, because the worker supplies that resource"
+            )
         if name in self.only_place:
             raise self._refused(name, f"takes argument {name!r} as a positional argument only")
-        raise self._refused(name, f"has no argument {name!r}; it has {self._list()}")
+        raise self._refused(name, f"has no argument {name!r} ({self._list()}){_option_hint(name)}")
 
     # ---- at the worker -----------------------------------------------------------------------------
 
@@ -142,7 +151,7 @@ class Parameters:
         """(args, kwargs) of the call. Raises InvalidRequest for what this function cannot be called with."""
         if not bound.keys() <= self._known:
             names = ", ".join(repr(name) for name in bound if name not in self._known)
-            raise self._refused(names, f"has no argument {names}; it has {self._list()}: {_OTHER_VERSION}")
+            raise self._refused(names, f"has no argument {names} ({self._list()}): {_OTHER_VERSION}")
         for name in self.required:
             if name not in bound:
                 raise self._refused(name, f"is missing argument {name!r}: {_OTHER_VERSION}")
@@ -169,15 +178,24 @@ class Parameters:
     # ---- words -------------------------------------------------------------------------------------
 
     def _list(self) -> str:
-        return ", ".join(self.names) or "none"
+        return f"its parameters: {', '.join(self.names) or 'none'}"
 
     def _refused(self, argument: str | None, why: str) -> InvalidRequest:
         return InvalidRequest(f"{self.name}() {why}", detail={"field": argument or "arguments"})
 
 
-_METHOD: Final = "; its first argument is 'self': a method cannot be a task, declare a function or a static method"
-_DECORATED: Final = "; if its decorator adds arguments itself, set __signature__ of the wrapper"
-_OTHER_VERSION: Final = "the task was submitted by another version of the code, or by hand"
+_METHOD: Final = ". Its first parameter is 'self', but a method cannot be a task. Use a function or a static method."
+_DECORATED: Final = ". If a decorator supplies this argument, set `__signature__` on the decorator's wrapper."
+_OTHER_VERSION: Final = "the task was submitted by another version of the code, or manually with the wrong arguments"
+
+
+def _option_hint(name: str) -> str:
+    """Return advice for a submission option that was passed as an argument, or an empty string for other names."""
+    if name in SUBMITTED:
+        return f". To set the task option, call `.options({name}=...)` before `.submit()`."
+    if name in OPTION_HINTS:
+        return f". Task options go in `.options(...)`. In tq, use {OPTION_HINTS[name]}."
+    return ""
 
 
 def _named_by(function: Any) -> tuple[str, ...] | None:

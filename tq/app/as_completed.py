@@ -45,7 +45,7 @@ class Completed(Generic[T]):
         found = list(dict.fromkeys(handles))
         for one in found:
             if not isinstance(one, TaskHandle):
-                raise InvalidRequest.of("a handle", one, "must be a handle from submit() or app.handle(id)")
+                raise InvalidRequest.of("a handle", one, "must be a handle from `submit()` or `app.handle(id)`")
         self._ready = deque(handle for handle in found if handle.error is not None)  # there is no task behind it
         self._left = {handle.id: handle for handle in found if handle.error is None}
         self._timeout = timeout
@@ -57,7 +57,7 @@ class Completed(Generic[T]):
         self._key = digest(b"next\0", *sorted(to_bytes("id", id) for id in self._left))
         apps = {id(handle.app): handle.app for handle in found}
         if len(apps) > 1:
-            raise InvalidRequest("as_completed() got handles of several apps: call it once for each app")
+            raise InvalidRequest("as_completed() received handles from several apps. Call it once for each app.")
         self._app: Any = next(iter(apps.values()), None)
 
     # ---- threads -------------------------------------------------------------------------------------
@@ -186,16 +186,19 @@ class Completed(Generic[T]):
         if event is not None and event.kind in ENDS and event.id in self._left:
             self._end(event.id)
         elif self._end_ms is not None and self._now_ms is not None and self._now_ms() >= self._end_ms:
-            raise WaitTimeout(f"{self._rest()} within {self._timeout:g} s")
+            raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._rest()}")
         elif self._waits is not None:
             self._waits.check_patience()
         elif event is None and self._timeout is None:
-            raise WaitTimeout(f"{self._rest()}, and nothing more will happen. Is there a worker for them?")
+            raise WaitTimeout(
+                f"as_completed() would wait forever: {self._rest()}, and no further events will arrive. Check that a "
+                "worker serves the task type and queue."
+            )
         if not self._events.complete:
             self._events = None
 
     def _rest(self) -> str:
-        return "1 task has not ended" if len(self._left) == 1 else f"{len(self._left)} tasks have not ended"
+        return "1 task has not finished" if len(self._left) == 1 else f"{len(self._left)} tasks have not finished"
 
 
 def as_completed(handles: Iterable[TaskHandle[T]], *, timeout: float | None = None) -> Completed[T]:

@@ -10,8 +10,8 @@ from typing import Any, Final, TypedDict, TypeVar
 
 import attrs
 
-from tq.app.options import check_names
 from tq.app.task import BoundTask
+from tq.client.name_hints import check_names
 from tq.client.operations.schedules import CronSpec, Misfire, Overlap, plan_of, without_sense
 from tq.client.specs import TaskSpec
 from tq.errors import ConfigError, InvalidRequest, PayloadTooLarge
@@ -68,14 +68,17 @@ class Crons:
         self._declared: dict[str, Declared] = {}
 
     def declaring(self, expression: str, options: Mapping[str, Any]) -> Callable[[T], T]:
-        check_names("@app.cron()", options, frozenset(CronOptions.__annotations__))
+        check_names("@app.cron()", options, CronOptions.__annotations__, {})
 
         def declare(task: T) -> T:
             if not isinstance(task, BoundTask):
-                raise ConfigError(f"@app.cron({expression!r}) stands over a function: write @app.task between them")
+                raise ConfigError(
+                    f"`@app.cron({expression!r})` must decorate a task, not a plain function. Add `@app.task` on the "
+                    "line below it."
+                )
             name = options.get("name") or task.name
             if name in self._declared:
-                raise ConfigError(f"there are two schedules {name!r}: give one of them another name=")
+                raise ConfigError(f"two schedules are named {name!r}. Give one of them a different `name=`.")
             when = {option: value for option, value in options.items() if option not in OF_CALL}
             found = Declared(
                 task,

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from tq.app.effects import Request, Requests, arun, run
 from tq.app.import_paths import Shared
 from tq.app.streams import Stream
 from tq.client.models import Explanation, Submitted, TaskInfo
+from tq.client.name_hints import HANDLE_HINTS, AttributeHints
 from tq.errors import (
     InvalidRequest,
     NotFound,
@@ -17,6 +19,7 @@ from tq.errors import (
     TaskFailed,
     TaskSkipped,
     TqError,
+    WaitTimeout,
 )
 from tq.model.enums import KEY_HEADER, QUESTION_HEADERS, end_error
 from tq.util.event_loop import loop_here
@@ -30,9 +33,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Decode = Callable[[TaskInfo], Any]
+EXPLAIN_TIMEOUT_S: Final = 1.0
+"""The maximum extra time that an expired ``result(timeout=...)`` spends on finding out why the task is unfinished."""
 
 
-class TaskHandle(Shared, Generic[T]):
+class TaskHandle(Shared, AttributeHints, Generic[T]):
     """A reference to a submitted task, for getting its result, checking its status or cancelling it.
 
     ``Task.submit`` and ``App.handle`` return handles. A handle holds no connection of its own, and two handles are
@@ -41,6 +46,7 @@ class TaskHandle(Shared, Generic[T]):
     """
 
     __slots__ = ("_app", "_decode", "_submitted")
+    _attribute_hints = HANDLE_HINTS
 
     def __init__(self, app: App, submitted: Submitted, decode: Decode) -> None:
         self._app = app
@@ -99,7 +105,8 @@ class TaskHandle(Shared, Generic[T]):
             TaskCancelled: The task was cancelled.
             TaskExpired: The task did not start in time.
             TaskSkipped: The task did not run because a dependency was not met.
-            WaitTimeout: The task did not finish within ``timeout``. It is not cancelled.
+            WaitTimeout: The task did not finish within ``timeout``. It is not cancelled. Outside a durable task, the
+                message includes the reason from ``explain``, which can take up to one more second.
             NotFound: The task is unknown, or the task or its result is no longer retained.
             BrokerUnavailable: No broker responded.
         """
@@ -107,7 +114,11 @@ class TaskHandle(Shared, Generic[T]):
 
         function = None if loop_here() else await_tasks.gives_way()
         if function is None:
-            return self.result_here(timeout)
+            try:
+                return self.result_here(timeout)
+            except WaitTimeout as error:
+                run(self._app, self._add_explanation(error, timeout))
+                raise
         self._raise_refusal()
         found: T = await_tasks.result_of(function, self, timeout)
         return found
@@ -170,6 +181,8 @@ class TaskHandle(Shared, Generic[T]):
     def events(self, *, timeout: float | None = None) -> Events:
         """Subscribe to the task's future events, such as its start and its completion.
 
+        On a ``GroupHandle``, this delivers the group's own events, such as ``group_ended``, not those of its members.
+
         Args:
             timeout: How many seconds to wait for each event before the iteration ends. By default, there is no limit.
 
@@ -183,7 +196,7 @@ class TaskHandle(Shared, Generic[T]):
         """Iterate over the partial results that the task sends with ``current().stream(part)``.
 
         Partial results are not stored. You do not receive those sent before you started iterating, and any of them can
-        be lost.
+        be lost. A group has no partial results, so use this method only on a task's handle.
 
         Returns:
             An iterable for ``for`` or ``async for``, which ends when the task finishes.
@@ -192,7 +205,9 @@ class TaskHandle(Shared, Generic[T]):
         return Stream(self._app, self._submitted.raw_id)
 
     def complete(self, result: T) -> bool:
-        """Complete the promise that this handle refers to. See ``App.promise``.
+        """Complete a promise: a value, such as an approval, that a task is waiting for. See ``App.promise``.
+
+        This method applies only to a promise's handle. Ordinary tasks and groups cannot be completed manually.
 
         Args:
             result: The promise's value.
@@ -211,7 +226,9 @@ class TaskHandle(Shared, Generic[T]):
         return self._app.client.complete(self._submitted.raw_id, data, content_type=content_type)
 
     def fail(self, text: str) -> bool:
-        """Fail the promise that this handle refers to, so that waiting for it raises ``TaskFailed``.
+        """Fail a promise (see ``App.promise``), so that waiting for it raises ``TaskFailed``.
+
+        This method applies only to a promise's handle. To stop an ordinary task or a group, use ``cancel``.
 
         Args:
             text: The error message.
@@ -230,18 +247,22 @@ class TaskHandle(Shared, Generic[T]):
     # ---- from coroutines ---------------------------------------------------------------------------
 
     async def aresult(self, timeout: float | None = None) -> T:
-        """Wait up to ``timeout`` seconds for the task's result, on trio or asyncio. See ``result``."""
+        """Wait up to ``timeout`` seconds for the result of the task or group, on trio or asyncio. See ``result``."""
         from tq.app.durable import await_tasks
 
         function = await_tasks.gives_way()
         if function is None:
-            return await self.aresult_here(timeout)
+            try:
+                return await self.aresult_here(timeout)
+            except WaitTimeout as error:
+                await arun(self._app, self._add_explanation(error, timeout))
+                raise
         self._raise_refusal()
         found: T = await await_tasks.aresult_of(function, self, timeout)
         return found
 
     async def astatus(self) -> TaskInfo:
-        """Fetch the task's current state and details from a coroutine. See ``status``."""
+        """Fetch the current state and details of the task or group from a coroutine. See ``status``."""
         self._raise_refusal()
         info: TaskInfo = await self._app.ask("get", self._submitted.raw_id)
         return info
@@ -259,13 +280,13 @@ class TaskHandle(Shared, Generic[T]):
         return state
 
     async def aexplain(self) -> Explanation:
-        """Fetch an explanation of the task's current state from a coroutine. See ``explain``."""
+        """Fetch an explanation of the current state of the task or group from a coroutine. See ``explain``."""
         self._raise_refusal()
         explanation: Explanation = await self._app.ask("explain", self._submitted.raw_id)
         return explanation
 
     def aevents(self, *, timeout: float | None = None) -> AsyncEvents:
-        """Subscribe to the task's future events from a coroutine.
+        """Subscribe to the future events of the task or group from a coroutine. See ``events``.
 
         Args:
             timeout: How many seconds to wait for each event before the iteration ends. By default, there is no limit.
@@ -284,14 +305,22 @@ class TaskHandle(Shared, Generic[T]):
         return self._app.async_client.events(self._submitted.raw_id, timeout=timeout)
 
     async def acomplete(self, result: T) -> bool:
-        """Complete the promise from a coroutine. See ``complete``."""
+        """Complete a promise (see ``App.promise``) with the value ``result``, from a coroutine.
+
+        This method applies only to a promise's handle, not to an ordinary task or a group. The return value and
+        exceptions are those of ``complete``.
+        """
         self._raise_refusal()
         data, content_type = self._encoded(result)
         is_new: bool = await self._app.ask("complete", self._submitted.raw_id, data, content_type=content_type)
         return is_new
 
     async def afail(self, text: str) -> bool:
-        """Fail the promise from a coroutine. See ``fail``."""
+        """Fail a promise (see ``App.promise``) with the error message ``text``, from a coroutine.
+
+        This method applies only to a promise's handle. To stop an ordinary task or a group, use ``acancel``. The return
+        value and exceptions are those of ``fail``.
+        """
         self._raise_refusal()
         is_new: bool = await self._app.ask("fail", self._submitted.raw_id, text)
         return is_new
@@ -320,6 +349,18 @@ class TaskHandle(Shared, Generic[T]):
         """Return a copy of this handle with the given submission outcome."""
         return TaskHandle(self._app, submitted, self._decode)
 
+    def _add_explanation(self, error: WaitTimeout, timeout: float | None) -> Requests[None]:
+        """Append the broker's explanation of the task's state to the error's message, if it is available in time."""
+        if timeout is None or timeout <= 0:  # Polling with timeout=0 must stay a single request.
+            return
+        try:
+            explanation: Explanation = yield Request("explain", self._submitted.raw_id, timeout=EXPLAIN_TIMEOUT_S)
+        except TqError as failure:
+            error.add_note(f"tq could not fetch the reason: {failure.message}")
+            return
+        error.message += f" `tq explain` reports: {explanation.why}"
+        error.args = (error.message,)
+
     def _encoded(self, result: T) -> tuple[bytes, str]:
         definition = self.definition
         codec, hint = (self._app.codec, Any) if definition is None else (definition.codec, definition.result_hint)
@@ -331,17 +372,20 @@ class TaskHandle(Shared, Generic[T]):
         if error is not None:
             raise error from error.remote
         if info.members is not None:
-            raise InvalidRequest(f"{info.id} is a group: use app.group(id)", detail={"id": info.id})
+            raise InvalidRequest(
+                f"{info.id} is a group, not a task. Use `app.group(id)` to get its results.", detail={"id": info.id}
+            )
         if info.result is None:
             raise NotFound(
-                f"task {info.id} completed, but its result has been deleted after its result_ttl",
+                f"task {info.id} completed, but its result was deleted when `result_ttl` elapsed. Set a longer "
+                "`result_ttl=` to keep results for longer.",
                 detail={"state": info.state},
             )
         try:
             value: T = self._decode(info)
         except InvalidRequest as wrong:  # of a promise: whoever answered first could not know what it must be
-            mend = f"\nTo replace this answer: tq purge {info.id}, answer again, and retry who has failed by it"
-            said = f"{info.type} {info.id}: {wrong.message}{mend if KEY_HEADER in info.headers else ''}"
+            mend = f"\nTo replace the promise's value, run `tq purge {info.id}`, complete the promise again, and retry the tasks that failed because of it."
+            said = f"cannot deserialize the result of {info.type} {info.id}: {wrong.message}{mend if KEY_HEADER in info.headers else ''}"
             raise InvalidRequest(said, detail=wrong.detail) from wrong
         return value
 
@@ -373,7 +417,7 @@ def outcome_error(info: TaskInfo) -> TaskFailed | TaskCancelled | TaskExpired | 
             error = TaskCancelled(f"{name} was cancelled{why}", detail=detail)
         case "expired":
             is_question = not QUESTION_HEADERS.isdisjoint(info.headers)
-            late = "nobody had answered in time" if is_question else "it had not started in time"
+            late = "the promise was not completed in time" if is_question else "it did not start in time"
             error = TaskExpired(f"{name} expired: {late}", detail=detail)
         case "skipped":
             error = TaskSkipped(f"{name} was skipped{why}", detail=detail)
@@ -391,10 +435,11 @@ def remote_error(info: TaskInfo) -> RemoteError:
 
 _REASONS: Final = {
     "attempts": "it has no attempts left",
-    "permanent": "another attempt would not help",
-    "futile": "another attempt would fail in the same way",
+    "permanent": "the error is permanent, so it was not retried",
+    "futile": "it was not retried, because another attempt would fail in the same way",
     "unmet": "a task that it waited for did not complete",
-    **{reason: end_error("dead", reason)[1] for reason in ("poison", "deadline")},
+    "poison": "its workers crashed too often",
+    "deadline": "its deadline passed",
 }
 """Why a task is dead."""
 
@@ -403,13 +448,17 @@ def _failed(info: TaskInfo, name: str, detail: dict[str, object]) -> TaskFailed:
     """The message has all there is, for logs that know nothing of causes."""
     why = f": {_REASONS.get(info.reason, info.reason)}" if info.reason else ""
     is_refused = info.reason == "permanent" and info.attempt == 0  # of a promise: somebody has said why
-    text = f"{name} has no answer" if is_refused else f"{name} failed, {_times(info)}{why}"
+    text = (
+        f"{name} is a promise that was marked as failed" if is_refused else f"{name} failed after {_times(info)}{why}"
+    )
     if info.error is not None:
         remote = remote_error(info)
         detail |= {"error_type": remote.type, "error_message": remote.message, "traceback": remote.traceback}
         text += f"\n{remote}"
         if remote.traceback:
-            text += "\n\nAt the worker:\n" + "".join(f"  {line}\n" for line in remote.traceback.splitlines())
+            text += "\n\nTraceback from the worker:\n" + "".join(
+                f"  {line}\n" for line in remote.traceback.splitlines()
+            )
     return TaskFailed(text.rstrip("\n"), detail=detail)
 
 

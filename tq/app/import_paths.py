@@ -41,8 +41,8 @@ def place_of(value: object, likely: tuple[str, str]) -> tuple[str, str]:
                 break
     if found is None:
         raise TypeError(
-            f"{value!r} is not at the top level of a module, so another process cannot find it: move it there, or "
-            "send the id of the task and use app.handle(id)"
+            f"cannot pickle {value!r}: another process can find it only at the top level of a module. Move it there, "
+            "or send the task's ID and use `app.handle(id)`."
         )
     return found
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard
 from tq.app import effects
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.durable.undo import finding, is_undo
+from tq.app.serialization.codecs import invalid_result_message
 from tq.app.serialization.compatibility import misfit
 from tq.app.serialization.typed_json import listed
 from tq.app.workflows.handles import GroupHandle, WorkflowHandle
@@ -77,8 +78,8 @@ class _Running:
             if inspect.iscoroutine(value):
                 value.close()
                 raise BadResult(
-                    f"{self._task.name}() is no async def, but returned a coroutine, which has not run: a decorator of an "
-                    "async def function must be written as async def, too"
+                    f"{self._task.name}() returned a coroutine, which was not run because the task is a `def` "
+                    "function. If a decorator wraps an `async def` function, make its wrapper `async def` too."
                 )
             if isinstance(value, Workflow):
                 if not value.is_empty:
@@ -107,7 +108,10 @@ class _Running:
             value = await self._task.function(*args, **kwargs, **resources)
         except (RuntimeError, TypeError) as error:
             if _NO_ASYNCIO.search(str(error)):
-                error.add_note('This task runs on trio. Code written for asyncio needs @app.task(runtime="asyncio")')
+                error.add_note(
+                    "This task runs on trio. For code that uses asyncio, declare it with "
+                    '`@app.task(runtime="asyncio")`.'
+                )
             raise
         finally:
             handler_ends()
@@ -125,7 +129,7 @@ class _Running:
         try:
             value = _workflow_result(inputs, self._gathering, Any if self._returns_nothing else self._task.result_hint)
         except InvalidRequest as error:
-            raise BadResult(f"what {self._task.name}() has returned {error.message}") from error
+            raise BadResult(f"{self._task.name}() returned a workflow, so its return value {error.message}") from error
         if value is None or self._returns_nothing:
             return None
         return value if isinstance(value, Result) else self._encode(value)
@@ -140,10 +144,14 @@ class _Running:
         try:
             why = None if self._returns_nothing else misfit(flow.nodes[flow.last].returns, self._task.result_hint)
             if why is not None:
-                raise InvalidRequest(f"returned a workflow with the result {why[0]}, where {why[1]} is declared")
+                raise InvalidRequest(
+                    f"the workflow's result is {why[0]}, but the function's declared result is {why[1]}"
+                )
             _check_turns(flow, context)
         except InvalidRequest as error:
-            raise BadResult(f"{self._task.name}() ran, but {error.message}") from error
+            raise BadResult(
+                f"{self._task.name}() returned a workflow that cannot be submitted: {error.message}"
+            ) from error
 
     @cached_property
     def _gathering(self) -> Gathering:
@@ -169,11 +177,13 @@ class _Running:
         try:
             return Result(*self._task.codec.encode(value, self._task.result_hint))
         except InvalidRequest as error:
-            raise BadResult(f"{self._task.name}() ran, but {error.message}") from error
+            raise BadResult(invalid_result_message(f"{self._task.name}()", error)) from error
         except OSError:  # of a codec that asks somebody else, for a key perhaps: another attempt may help
             raise
         except Exception as error:  # a codec of the user's own raises what it likes
-            raise BadResult(f"{self._task.name}() ran, but its codec says {type(error).__name__}: {error}") from error
+            raise BadResult(
+                f"cannot serialize the result of {self._task.name}(): its codec raised {type(error).__name__}: {error}"
+            ) from error
 
 
 def _is_over(inputs: Inputs | None) -> TypeGuard[Inputs]:
@@ -195,8 +205,9 @@ def _check_turns(flow: Workflow[Any], context: Context) -> None:
             continue
         if node.order_key == context.order_key:
             raise InvalidRequest(
-                f"{node.name}, which it returned, has its own order key {context.order_key!r}, and would wait for it for ever: "
-                "what a function returns runs in its turn, so leave that key out with .options(order_key=None)"
+                f"{node.name} has the same order key {context.order_key!r} as the task that returned it, so each "
+                "would wait for the other forever. The workflow already runs in that task's turn. Remove the key "
+                "with `.options(order_key=None)`."
             )
 
 
@@ -208,12 +219,12 @@ def _workflow_result(inputs: Inputs, gathering: Gathering, hint: Any) -> Any:
         for parent in inputs.parents():
             if parent.result is None and (parent.error is None or to != _OF_GROUP["keep"]):
                 raise WorkflowFailed(
-                    f"the handler has left the task to others, of which {parent.id} did not complete: "
-                    f"{parent.error or 'its result is kept no longer'}"
+                    f"the workflow that this task returned has no result because of task {parent.id}: "
+                    f"{parent.error or 'its result is no longer retained'}"
                 ) from parent.error
     if to == FOLLOWED:
         (parent,) = inputs.parents()
-        assert parent.result is not None, "it was judged above"
+        assert parent.result is not None, "a missing result raises WorkflowFailed above"
         return Result(parent.content_type, parent.result) if parent.content_type else None
     rows = inputs.rows if to == _OF_GROUP["keep"] else [row for row in inputs.rows if row[2] in ("completed", GROUP)]
     return gathering.value(list(found_in(inputs, [rows])), hint)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Literal, Protocol, TypedDict
 
 from tq.app.serialization.codecs import Codec
+from tq.client import name_hints
 from tq.client.specs import TaskSpec
 from tq.client.task_records import Debounce, EachSubmit, OneSubmit, Unique
 from tq.errors import ConfigError, InvalidRequest
@@ -120,12 +120,8 @@ SUBMITTED: Final = frozenset(Options.__annotations__)
 
 
 def check_names(where: str, given: Iterable[str], known: frozenset[str]) -> None:
-    """Raises TypeError, as a call with an unknown argument does, with the nearest name."""
-    for name in given:
-        if name not in known:
-            near = difflib.get_close_matches(name, known, 1)
-            hint = f"; did you mean {near[0]!r}?" if near else f"; it has {', '.join(sorted(known))}"
-            raise TypeError(f"{where} has no option {name!r}{hint}")
+    """Raise ``TypeError`` for an unknown task option, with a hint for a misspelling or one of Celery's options."""
+    name_hints.check_names(where, given, known, name_hints.OPTION_HINTS)
 
 
 def merged(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -150,7 +146,7 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
         found["tags"] = tags_of(found["tags"])
     if found.get("headers") is not None:
         if not isinstance(found["headers"], Mapping):
-            raise InvalidRequest.of("headers", found["headers"], "must map strings to strings")
+            raise InvalidRequest.of("headers", found["headers"], "must be a dict with string keys and values")
         found["headers"] = dict(found["headers"])
     return found
 
@@ -194,8 +190,8 @@ def _tests(field: str, given: Any) -> tuple[Any, ...] | None:
     for test in tests:
         if not callable(test) or (isinstance(test, type) and not issubclass(test, BaseException)):
             raise ConfigError(
-                f"{field} has {test!r}: use exception classes, or functions that take an exception and return True "
-                "or False"
+                f"invalid value {test!r} in `{field}=`. Pass exception classes, or functions that take an exception "
+                "and return True or False."
             )
     return tests
 

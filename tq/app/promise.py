@@ -14,12 +14,12 @@ from tq import limits
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
 from tq.app.import_paths import Shared, place_of
-from tq.app.options import check_names
 from tq.app.serialization.codecs import JsonCodec
 from tq.app.serialization.json_schema import schema_of
 from tq.app.task import BoundTask
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
+from tq.client.name_hints import check_names
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidState
 from tq.model.enums import ANSWER_HEADER, KEY_HEADER
@@ -62,7 +62,7 @@ class Promise(Shared, Generic[R]):
     """
 
     def __init__(self, app: App, name: str, hint: Any, options: Mapping[str, Any]) -> None:
-        check_names("app.promise()", options, frozenset(PromiseOptions.__annotations__))
+        check_names("app.promise()", options, PromiseOptions.__annotations__, {})
         self._app = app
         self.name = name
         self.queue = str(options.get("queue") or "default")
@@ -152,7 +152,10 @@ class Promise(Shared, Generic[R]):
 class _Asked(Workflow[R]):
     def __bool__(self) -> bool:
         """A forgotten ``await`` would be a yes."""
-        raise InvalidState(f"{self.name}.task() is the question, not its answer: await it, or call its result()")
+        raise InvalidState(
+            f"cannot use {self.name}.task() as a boolean: it is a request for the promise's value, not the value. "
+            "Await it, or call its `result()` method."
+        )
 
 
 class _Question(BoundTask[..., Any]):

@@ -50,7 +50,10 @@ class Teller:
         content_type, encoded = context.codec.encode(part, Any)
         data = to_word(Part(encoded, content_type))
         if len(data) > limits.WORD_BYTES_MAX:
-            raise PayloadTooLarge(f"a part has at most {limits.WORD_BYTES_MAX} bytes, this one has {len(data)}")
+            raise PayloadTooLarge(
+                f"cannot stream a partial result of {len(data):,} bytes: the limit is {limits.WORD_BYTES_MAX:,} "
+                "bytes. Split it into smaller parts."
+            )
         if (simulated := _simulated(self._app)) is not None:
             simulated.hand_out(context.id_bytes, data)
             return

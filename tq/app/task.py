@@ -19,6 +19,7 @@ from tq.app.workflows.nodes import Node
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
+from tq.client.name_hints import TASK_HINTS, AttributeHints
 from tq.client.option_conflicts import warn_of
 from tq.client.specs import SpecTemplate, TaskSpec, encode
 from tq.errors import BatchRefused, InvalidRequest, PayloadTooLarge
@@ -35,12 +36,14 @@ Call = tuple[Any, ...] | Mapping[str, Any]
 NOTED_BYTES_MAX: Final = 256
 
 
-class BoundTask(Shared, Generic[P, R]):
+class BoundTask(Shared, AttributeHints, Generic[P, R]):
     """A task combined with submission options, as returned by ``Task.options``.
 
     You can reuse it for any number of submissions. ``P`` stands for the function's parameters, and ``R`` for its result
     (the awaited result, for an ``async def`` function).
     """
+
+    _attribute_hints = TASK_HINTS
 
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
         self.app = app
@@ -230,9 +233,9 @@ class BoundTask(Shared, Generic[P, R]):
         content_type, payload = self.definition.encode_step(args, kwargs, takes)
         for name, key in self._keys.items():
             if callable(key):
-                what = "tags" if name == "tags" else f"{name.replace('_', ' ').removesuffix(' key')} key"
                 raise InvalidRequest(
-                    f"{self.name} makes its {what} of its arguments, and {takes!r} is not known yet: give the {what.split()[-1]} by options({name}=...)",
+                    f"cannot compute `{name}=` for {self.name} from its arguments, because {takes!r} is the result of "
+                    f"an earlier task and is not known yet. Pass a fixed value with `.options({name}=...)`.",
                     detail={"field": name},
                 )
         return TaskSpec(self.definition.name, payload, content_type=content_type, **{**self._fields, **self._keys})
@@ -267,7 +270,10 @@ class BoundTask(Shared, Generic[P, R]):
 
     def _specs(self, calls: Iterable[Call]) -> list[TaskSpec]:
         if self.chosen.get("undo"):
-            raise InvalidRequest(f"{self.name} has an undo: submit one call after the other, or a group of them")
+            raise InvalidRequest(
+                f"cannot use `submit_many()` for {self.name} because it has an `undo`. Submit each call separately, "
+                "or submit a `group()` of calls."
+            )
         specs = []
         for number, call in enumerate(calls):
             try:
@@ -276,7 +282,9 @@ class BoundTask(Shared, Generic[P, R]):
                 elif isinstance(call, (tuple, list)):
                     specs.append(self._spec_of_many(tuple(call), {}))
                 else:
-                    raise InvalidRequest.of("a call", call, "must be a tuple or a dict of arguments")
+                    raise InvalidRequest.of(
+                        "a call", call, "must be a tuple of positional arguments or a dict of keyword arguments"
+                    )
             except InvalidRequest as error:
                 detail = {**error.detail, "item": number}
                 raise InvalidRequest(f"call {number} of the batch: {error.message}", detail=detail) from error
@@ -296,10 +304,7 @@ class BoundTask(Shared, Generic[P, R]):
             first = submitted[refused[0]]
             named = ", ".join(map(str, refused[:10])) + (", ..." if len(refused) > 10 else "")
             why = "" if first.error is None else f": {first.error.message}"
-            text = (
-                f"{len(refused)} of {len(handles)} calls were not accepted ({named}); call {refused[0]} "
-                f"{first.outcome}{why}"
-            )
+            text = f"{len(refused)} of {len(handles)} calls were not accepted (positions {named}). Call {refused[0]} has the outcome {first.outcome!r}{why}"
             raise BatchRefused(text, items=handles)
         return handles
 

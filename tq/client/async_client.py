@@ -108,7 +108,7 @@ class AsyncClient(ClientBase, Runs[Verbs]):
 
     async def __aenter__(self) -> Self:
         if self._tasks is not None:
-            raise InvalidState("this client has already been opened once: create a new AsyncClient")
+            raise InvalidState("an AsyncClient can be opened only once. Create a new one.")
         if loop_here() == "asyncio":
             from tq.client.io.asyncio_host import OwnTask
 

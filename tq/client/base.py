@@ -62,8 +62,8 @@ class Bound:
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
         raise TypeError(
-            f"{type(self).__name__} cannot be pickled or copied: it holds a connection of this process. Pass on the "
-            "addresses of the brokers, and create a new client there"
+            f"{type(self).__name__} cannot be pickled or copied because it holds a connection. Pass the broker "
+            "addresses instead, and create a new client from them."
         )
 
 
@@ -223,7 +223,7 @@ class EventsBase(Bound):
         """Create the subscription. ``put`` buffers an event or a final error, and ``count`` returns the buffer size."""
         raw = None if id is None else to_bytes("id", id)
         if after is not None:
-            ((index, ordinal),) = pairs("after", [after], "the position of an event, (index, ordinal)")
+            ((index, ordinal),) = pairs("after", [after], "an event's `position`, which is an (index, ordinal) pair")
             after = whole("after", index), whole("after", ordinal)
         wanted = only_of(only)
         self._subscription = Subscription(raw, after, _bounded(put, count, wanted), only=wanted)
@@ -266,7 +266,12 @@ def _bounded(
             put(rows)
         elif count() + len(rows) > 2 * limits.SUBSCRIBER_EVENTS_MAX:
             is_full = True
-            put(Backpressure("events arrived faster than they were read; continue with after="))
+            put(
+                Backpressure(
+                    "the subscription was closed because events arrived faster than they were read. Subscribe again "
+                    "with `after=` set to the last event's `position`."
+                )
+            )
         else:
             for row in rows:
                 put(row)

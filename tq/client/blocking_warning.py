@@ -12,10 +12,8 @@ from typing import Any, Final
 from tq.errors import InvalidState
 from tq.util.event_loop import loop_here
 
-WAIT: Final = "`await handle.aresult()` or `await handle.acancel(wait=...)`, with an AsyncClient `await client.wait()`"
-EVENTS: Final = (
-    "`async for` with `as_completed(handles)` or `handle.aevents()`, with an AsyncClient `async for event in events`"
-)
+WAIT: Final = "`await handle.aresult()`, `await handle.acancel(wait=...)`, or `await client.wait()` with an AsyncClient"
+EVENTS: Final = "`async for` with `as_completed(handles)`, `handle.aevents()`, or `client.events()` of an AsyncClient"
 
 
 class CallerGone(BaseException):
@@ -76,7 +74,7 @@ def is_handler() -> bool:
 
 def tell(instead: str) -> None:
     """Who is about to wait so. Raises InvalidState in a handler, where others would pay for it."""
-    text = f"waiting here blocks the event loop, and everything else that runs on it: write {instead}"
+    text = f"this synchronous wait blocks the event loop and every coroutine on it. Use {instead}."
     if is_handler():
         raise InvalidState(text, detail={"instead": instead})
     frame, level = sys._getframe(), 1

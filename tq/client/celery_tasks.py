@@ -126,7 +126,7 @@ def sent_anew(payload: bytes, arguments: bytes) -> bytes:
     given = json.loads(arguments)
     kinds = {name: type(value) for name, value in given.items()} if isinstance(given, dict) else {}
     if kinds != {"args": list, "kwargs": dict}:
-        raise ValueError('write {"args": [...], "kwargs": {...}}')
+        raise ValueError('the arguments of a Celery task must have the form {"args": [...], "kwargs": {...}}')
     message, args, kwargs = json.loads(payload), given["args"], given["kwargs"]
     message["headers"] |= dict.fromkeys(("id", "root_id", "parent_id", "group", "group_index", "eta", "expires"))
     message["headers"] |= {"retries": 0, "argsrepr": repr(tuple(args)), "kwargsrepr": repr(kwargs)}

@@ -73,7 +73,7 @@ QUIET_OTHERS_MS: Final = 400  # silence of a peer that owes an answer, when ther
 REACH_OTHERS_MS: Final = 1_000  # to get a socket, or the answer to HELLO, as long as another address was not tried yet
 ELSEWHERE_MS: Final = 1_500  # without a leader, before another address is tried: longer than most elections
 LATE_MS: Final = 1_000  # behind its deadline, a call that nobody gave up is forgotten
-DONE_UNKNOWN: Final = ": whether the request was done is unknown; the same request with the same ids is safe to repeat"
+DONE_UNKNOWN: Final = ". It is unknown whether the request was applied. You can safely repeat it with the same IDs."
 ORDINAL_LAST: Final = (1 << 31) - 1
 
 Make = Callable[[int], m.Message]
@@ -371,10 +371,10 @@ class ClientCore:
                     self.state = State.IDLE
                     return self.step()
             case State.GREETING if now_ms >= self._until_ms:
-                self._fail(f"{self.address} accepts connections, but does not answer")
+                self._fail(f"{self.address} accepted the connection but did not respond")
                 return self.step()
             case State.LEAVING if now_ms >= self._until_ms or not self._flying:
-                self.lost("the broker said GOAWAY")
+                self.lost("the broker asked the client to reconnect")
                 return self.step()
             case State.READY if self._is_dead(now_ms):
                 return self.step()
@@ -479,7 +479,7 @@ class ClientCore:
             self._addresses.prefer(event.leader, self._clock.monotonic_ms())
             self._leave()
         elif kind is m.Nodes:
-            assert self.cluster_id is not None, "HELLO is answered first"
+            assert self.cluster_id is not None, "the response to HELLO must arrive before NODES"
             self._addresses.learn(event, self.cluster_id)
         else:
             self.saw(getattr(event, "index", 0))
@@ -646,7 +646,7 @@ class ClientCore:
         if life is Life.ASK:
             self._send(m.Ping(self._new_rid()))
         elif life is Life.DEAD:
-            self.lost(f"silent for {now_ms - self.silence.since_ms} ms")
+            self.lost(f"the broker sent nothing for {now_ms - self.silence.since_ms} ms")
         return life is Life.DEAD
 
     def _wake_ms(self) -> int | None:
@@ -757,9 +757,11 @@ class ClientCore:
         waited_ms = self._clock.monotonic_ms() - call.started_ms
         detail = {"sent": call.sent, "waited_ms": waited_ms, "addresses": str(self._addresses)}
         if call.refusal is not None:
-            return BrokerUnavailable(f"not done within {waited_ms} ms: {call.refusal.message}", detail=detail)
+            return BrokerUnavailable(
+                f"the request timed out after {waited_ms} ms: {call.refusal.message}", detail=detail
+            )
         if self.state in (State.READY, State.LEAVING):
-            why = f"no answer from {self.address} within {waited_ms} ms"
+            why = f"no response from {self.address} within {waited_ms} ms"
         else:
             why = f"cannot reach {self._addresses} within {waited_ms} ms ({self._failure})"
             if self._wrong_broker not in (None, self._failure):
@@ -767,9 +769,9 @@ class ClientCore:
             if self._is_answered or self._wrong_broker is not None:
                 detail["is_answered"] = True
             elif not self._failure.endswith("?"):
-                why += "; is a broker running there?"
+                why += ". Check that a broker is running there"
         if call.sent:
-            why += DONE_UNKNOWN
+            why = why.removesuffix(".") + DONE_UNKNOWN
         return BrokerUnavailable(why, detail=detail)
 
 

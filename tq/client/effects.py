@@ -70,7 +70,7 @@ def bind(value: T, make: Callable[[int, T], m.Message]) -> Make:
 def expect(reply: Any, kind: type[R]) -> R:
     if not isinstance(reply, kind):
         raise ProtocolError(
-            f"the broker sent an unexpected answer ({type(reply).__name__} instead of {kind.__name__}): is it a tq "
-            "broker of a compatible version?"
+            f"the broker sent an unexpected response ({type(reply).__name__} instead of {kind.__name__}). Check that "
+            "it is a tq broker of a compatible version."
         )
     return reply

@@ -96,7 +96,7 @@ def to_bytes(field: str, value: TaskId) -> bytes:
         return value.bytes
     elif isinstance(value, (bytes, bytearray, memoryview)) and len(value) == 16:
         return bytes(value)
-    hint = "; give its .id" if hasattr(value, "id") else ""
+    hint = ". Pass the object's `.id`" if hasattr(value, "id") else ""
     raise InvalidRequest.of(field, value, f"must be a UUID: a string, 16 bytes or a uuid.UUID{hint}")
 
 

@@ -93,7 +93,7 @@ class Chain:
         given = items("middleware", middleware, "a list of ClientMiddleware")
         for one in given:
             if not isinstance(one, ClientMiddleware):
-                raise InvalidRequest.of("middleware", one, "must be instances of subclasses of ClientMiddleware")
+                raise InvalidRequest.of("middleware", one, "must be an instance of a ClientMiddleware subclass")
         self._befores = [one for one in given if type(one).before_submit is not ClientMiddleware.before_submit]
         self._afters = [one for one in reversed(given) if type(one).after_submit is not ClientMiddleware.after_submit]
         self._arounds = [one for one in reversed(given) if type(one).around is not ClientMiddleware.around]

@@ -79,7 +79,9 @@ class Submitted:
         refusal = error_of(error)
         if isinstance(refusal, Conflict) and named:
             id, known = to_text(named), state_name(state)
-            refusal = Conflict(f"{refusal.message}: {id}, {known}", detail={**refusal.detail, "id": id, "state": known})
+            refusal = Conflict(
+                f"{refusal.message} (existing task: {id}, {known})", detail={**refusal.detail, "id": id, "state": known}
+            )
         return cls(named or raw_id, name, state_name(state), refusal)
 
 

@@ -10,7 +10,7 @@ from tq.client.specs import Debounce, Retry, TaskSpec
 def warn_of(spec: TaskSpec, stacklevel: int) -> None:
     odd = never_runs(spec) or without_effect(spec)
     if odd is not None:
-        warnings.warn(f"task {spec.type}: its {odd[0]} {odd[1]}", RuntimeWarning, stacklevel=stacklevel)
+        warnings.warn(f"task {spec.type}: `{odd[0]}` {odd[1]}", RuntimeWarning, stacklevel=stacklevel)
 
 
 def never_runs(spec: TaskSpec) -> tuple[str, str] | None:
@@ -23,17 +23,17 @@ def never_runs(spec: TaskSpec) -> tuple[str, str] | None:
         for end in ("deadline", "expires_in"):
             until = getattr(spec, end)
             if seconds and until is not None and until <= seconds:
-                return end, f"is over before its {wait} of {seconds:g} s, so it would never run"
+                return end, f"must be longer than the {wait} of {seconds:g} s, or the task can never start"
     return None
 
 
 def without_effect(spec: TaskSpec) -> tuple[str, str] | None:
     """An option that another one leaves no room for, and why."""
     if spec.timeout is not None and spec.deadline is not None and spec.timeout > spec.deadline:
-        return "timeout", f"is longer than its deadline of {spec.deadline:g} s, which ends each attempt before"
+        return "timeout", f"has no effect because it is longer than the deadline of {spec.deadline:g} s"
     if isinstance(spec.retry, Retry) and spec.retry.backoff_base > spec.retry.cap:
-        return "retry.backoff_base", f"is longer than retry.cap, so each wait is {spec.retry.cap:g} s"
+        return "retry.backoff_base", f"is longer than `retry.cap`, so every backoff is {spec.retry.cap:g} s"
     debounce = spec.unique if isinstance(spec.unique, Debounce) else None
     if debounce is not None and debounce.at_most is not None and debounce.at_most < debounce.seconds:
-        return "debounce.seconds", f"is longer than at_most, so each waits for {debounce.at_most:g} s"
+        return "debounce.seconds", f"is longer than `at_most`, so a task waits at most {debounce.at_most:g} s"
     return None

@@ -38,7 +38,7 @@ CHECKED: Final = frozenset(
 )
 """What is in them was judged where they are made."""
 WORDS: Final = {
-    "an integer": "a whole number", "a boolean": "True or False", "a byte string": "bytes", "an array": "a list", "a map": "a dict",
+    "a boolean": "True or False", "a byte string": "bytes", "an array": "a list", "a map": "a dict",
 }  # fmt: skip
 _FIELD: Final = re.compile(r"[A-Z]\.(\w+)(?:\.(\w+))?")
 
@@ -48,8 +48,8 @@ class Connection(ClientConnection):
 
     def send_encoded(self, rid: int, reply: int, frame: bytes) -> bytes:
         """As ``send``, on an open connection. reply: the number of the message that answers it."""
-        assert self.state is State.OPEN, f"sent while the connection was {self.state.value}"
-        assert rid not in self._in_flight, f"request id {rid} is in flight"
+        assert self.state is State.OPEN, f"cannot send a request while the connection is {self.state.value}"
+        assert rid not in self._in_flight, f"request ID {rid} is already in flight"
         self._in_flight[rid] = reply
         return frame
 

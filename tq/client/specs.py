@@ -45,7 +45,7 @@ def encode(spec: TaskSpec, id: bytes) -> bytes:
     around = fields.get(_AROUND) or _around_plain(spec, _options(fields))
     if around is not None:
         return b"".join((around[0], id, around[1], dumps_bytes(payload), around[2]))
-    bounds = f"a whole number from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
+    bounds = f"must be an integer from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
     priority = whole("priority", spec.priority, INT_MIN, INT_MAX, bounds)
     return dumps([id, text("type", spec.type), payload, text("queue", spec.queue), priority, _encoded(spec)])
 
@@ -136,7 +136,7 @@ def _encoded(spec: TaskSpec) -> dict[int, Any]:
             raise InvalidRequest.of("headers", spec.headers, "must be a dict of strings")
         options[Option.HEADERS] = {text("headers", n): text("headers", v) for n, v in spec.headers.items()}
     if spec.depends_on != ():
-        given = items("depends_on", spec.depends_on, "a list of task ids, or of After")
+        given = items("depends_on", spec.depends_on, "a list of task IDs or After objects")
         edges = [_edge(after) for after in given]
         if edges:
             options[Option.DEPENDS_ON] = edges
@@ -169,7 +169,7 @@ def _add_key(
     if key is not None:
         options[option] = text(name, key) if limit is None else [text(name, key), limit]
     elif limit is not None:
-        raise InvalidRequest.of(limit_name, limit, f"goes with {name}")
+        raise InvalidRequest.of(limit_name, limit, f"requires a {name} to apply to")
 
 
 _DURATIONS = [
@@ -182,7 +182,7 @@ def retry_fields(retry: Retry) -> list[int]:
     """As on the wire. Raises InvalidRequest for what is no number, or out of bounds: here, where fields have users'
     names and units."""
     if not isinstance(retry, Retry):
-        raise InvalidRequest.of("retry", retry, "must be a Retry, for example Retry(max_attempts=3)")
+        raise InvalidRequest.of("retry", retry, "must be a Retry, for example `Retry(max_attempts=3)`")
     return [
         whole("retry.max_attempts", retry.max_attempts, 1, limits.ATTEMPTS_MAX),
         milli("retry.backoff_base", retry.backoff_base, 0, limits.DURATION_MS_MAX),
@@ -211,7 +211,7 @@ def _unique(unique: Unique | str) -> list[Any]:
     if isinstance(unique, str):
         return [text("unique", unique), UNIQUE_RUNNING]
     if not isinstance(unique, Unique):
-        raise InvalidRequest.of("unique", unique, "must be a string or a Unique")
+        raise InvalidRequest.of("unique", unique, "must be a string, a Unique or a Debounce")
     match unique.during:
         case "running":
             during = UNIQUE_RUNNING

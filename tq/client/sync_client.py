@@ -111,8 +111,8 @@ class Client(ClientBase, Runs[Verbs]):
     def _begin(self) -> None:
         if not hasattr(select, "poll"):
             raise InvalidState(
-                "Client needs select.poll, which is missing here: eventlet removes it (gevent does not), and "
-                "Windows does not have it"
+                "Client needs `select.poll`, which is not available in this process. Windows does not have it, and "
+                "eventlet's monkey patching removes it (gevent's does not)."
             )
         self._shell = Shell(self._core, self._access, self._clock, self._new_core)
         self._run = self._shell.run

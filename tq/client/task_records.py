@@ -16,6 +16,7 @@ import attrs
 from tq import limits
 from tq.client.celery_tasks import CeleryTask
 from tq.client.ids import TaskId
+from tq.client.name_hints import RETRY_HINTS, with_keyword_hints
 from tq.client.validation import Moment
 from tq.model.enums import END_NAMES
 from tq.verdicts import RetryAfter
@@ -34,6 +35,7 @@ class Priority(enum.IntEnum):
     HIGH = 225
 
 
+@with_keyword_hints(RETRY_HINTS)
 @attrs.frozen
 class Retry:
     """A retry policy: the maximum number of attempts and the exponential backoff between them.

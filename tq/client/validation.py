@@ -22,16 +22,13 @@ Moment = datetime.datetime | float
 """An absolute time: an aware datetime, or epoch seconds."""
 
 SECONDS = "a number of seconds"
-NOT_UNICODE = (
-    "has half a surrogate pair, which is not a valid character (file names and JSON can have them); "
-    "text.encode(errors='replace').decode() replaces it"
-)
+NOT_UNICODE = "contains an unpaired surrogate, which is not valid Unicode (file names and JSON can have them). Replace it with `text.encode(errors='replace').decode()`"
 DEPTH_MAX = 8
 
 
 def text(field: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise InvalidRequest.of(field, value, "must be text")
+        raise InvalidRequest.of(field, value, "must be a string")
     if not is_unicode(value):
         raise InvalidRequest.of(field, value, NOT_UNICODE)
     return str(value)
@@ -51,7 +48,7 @@ def is_unicode(value: str) -> bool:
 def for_people(field: str, value: Any) -> str:
     """Text that only people read: it is taken as far as it is text."""
     if not isinstance(value, str):
-        raise InvalidRequest.of(field, value, "must be text")
+        raise InvalidRequest.of(field, value, "must be a string")
     return cleaned(value)
 
 
@@ -93,13 +90,13 @@ def whole(field: str, value: Any, least: int = 0, most: int = (1 << 63) - 1, bou
     """bound: what is said of a value beyond."""
     found = plain(value)
     if isinstance(found, bool) or not isinstance(found, int):
-        raise InvalidRequest.of(field, value, "must be a whole number")
+        raise InvalidRequest.of(field, value, "must be an integer")
     if not least <= found <= most:
         if bound is None:
             bound = (
-                f"must be {least:,} to {most:,}"
+                f"must be from {least:,} to {most:,}"
                 if most < 1 << 53
-                else f"must be {least:,} or more, and fit into 64 bits"
+                else f"must be at least {least:,} and fit in 64 bits"
             )
         raise InvalidRequest.of(field, value, bound)
     return int(found)
@@ -109,7 +106,7 @@ def number(field: str, value: Any, most: int) -> float:
     """From 0."""
     found = plain(value)
     if isinstance(found, bool) or not isinstance(found, (int, float)) or not 0 <= found <= most:  # nor NaN
-        raise InvalidRequest.of(field, value, f"must be a number, 0 to {most:,}")
+        raise InvalidRequest.of(field, value, f"must be a number from 0 to {most:,}")
     return found
 
 
@@ -131,7 +128,7 @@ def milli(field: str, value: Any, least: int, most: int, what: str = SECONDS) ->
     """Thousandths, rounded, and within bounds. Raises InvalidRequest."""
     found = to_ms(field, value, what)
     if not least <= found <= most:
-        raise InvalidRequest.of(field, value, f"must be {what}, {least / 1000:g} to {most // 1000:,}")
+        raise InvalidRequest.of(field, value, f"must be {what} from {least / 1000:g} to {most // 1000:,}")
     return found
 
 
@@ -145,7 +142,7 @@ def on_wire(field: options.Field, value: Any) -> Any:
         case options.Moment():
             return None if value is None else absolute_ms(field.name, value)
         case options.Choice(words) if not isinstance(value, str) or value not in words:
-            raise InvalidRequest.of(field.name, value, f"must be {', '.join(words)}")
+            raise InvalidRequest.of(field.name, value, f"must be one of {', '.join(words)}")
     return text(field.name, value)
 
 
@@ -156,15 +153,15 @@ def duration_ms(field: str, seconds: Any, least_ms: int = 0) -> int:
 
 def absolute_ms(field: str, moment: Any) -> int:
     """An aware datetime or epoch seconds to Unix milliseconds. Raises InvalidRequest."""
-    what = "an aware datetime, or epoch seconds"
+    what = "a timezone-aware datetime or a Unix timestamp in seconds"
     if isinstance(moment, datetime.datetime):
         if moment.tzinfo is None:
-            raise InvalidRequest.of(field, moment, "must have a time zone, for example datetime.UTC")
+            raise InvalidRequest.of(field, moment, "must have a time zone, for example `datetime.UTC`")
         found = round(moment.timestamp() * 1000)
     else:
         found = to_ms(field, moment, what)
     if not 0 <= found <= limits.TIME_MS_MAX:
-        raise InvalidRequest.of(field, moment, f"must be {what} (not milliseconds), from 1970 to the year 10889")
+        raise InvalidRequest.of(field, moment, f"must be {what} (not milliseconds) between the years 1970 and 10889")
     return found
 
 
@@ -172,7 +169,7 @@ def as_bytes(field: str, value: Any) -> bytes:
     """Bytes of any bytes-like object. Raises InvalidRequest."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    raise InvalidRequest.of(field, value, "must be bytes; encode text first, for example with .encode()")
+    raise InvalidRequest.of(field, value, "must be bytes. Convert a string with `.encode()`")
 
 
 def check_plain(field: str, value: Any, depth: int = DEPTH_MAX) -> None:
@@ -183,12 +180,14 @@ def check_plain(field: str, value: Any, depth: int = DEPTH_MAX) -> None:
         text(field, value)
     elif isinstance(value, int):
         if not INT_MIN <= value <= INT_MAX:
-            raise InvalidRequest.of(field, value, "must be a whole number that fits into 64 bits")
+            raise InvalidRequest.of(field, value, "must be an integer that fits in 64 bits")
     elif isinstance(value, float):
         if not math.isfinite(value):
             raise InvalidRequest.of(field, value, "must be a finite number")
     elif not isinstance(value, (list, tuple, dict)):
-        raise InvalidRequest.of(field, value, f"a {type(value).__name__} cannot be sent: give text, numbers or bytes")
+        raise InvalidRequest.of(
+            field, value, f"must be a string, a number, bytes, a list or a dict, not {type(value).__name__}"
+        )
     elif depth == 0:
         raise InvalidRequest.of(field, "a value", f"must not be nested deeper than {DEPTH_MAX} lists or dicts")
     elif isinstance(value, dict):

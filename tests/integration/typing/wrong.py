@@ -111,3 +111,9 @@ kept = group([send.task("a")], failed="keep")
 kept.then(numbers)  # error: call-overload, reportArgumentType reportCallIssue
 group([send])  # error: arg-type, reportArgumentType
 group([send.task("a")], failed="yes")  # error: call-overload, reportArgumentType reportCallIssue
+
+# The hints for Celery's names must not hide these mistakes from type checkers.
+send.delay("a")  # error: attr-defined, reportAttributeAccessIssue
+send.task("a").apply_async()  # error: attr-defined, reportAttributeAccessIssue
+send.submit("a").get()  # error: attr-defined, reportAttributeAccessIssue
+Retry(backoff=2)  # error: call-arg, reportCallIssue

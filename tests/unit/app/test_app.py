@@ -205,17 +205,17 @@ async def async_generator() -> AsyncIterator[int]:
 @pytest.mark.parametrize(
     ("function", "options", "text"),
     [
-        (asynchronous, {"executor": "thread"}, "is async def: choose its loop"),
-        (asynchronous, {"runtime": "curio"}, "has runtime='curio'"),
-        (one, {"runtime": "trio"}, "is not async def"),
-        (one, {"executor": "fiber"}, "has executor='fiber'"),
+        (asynchronous, {"executor": "thread"}, "cannot have `executor=`"),
+        (asynchronous, {"runtime": "curio"}, "runtime='curio'"),
+        (one, {"runtime": "trio"}, "cannot have `runtime=`"),
+        (one, {"executor": "fiber"}, "executor='fiber'"),
         (generator, {}, "it is a generator"),
         (async_generator, {}, "it is a generator"),
         (classmethod(one), {}, "is not a function"),
         (5, {"name": "x"}, "is not a function"),
-        ("mail", {}, r"pass options by name, as in @app.task\(queue=...\)"),
-        (one, {"retry_on": "ValueError"}, "retry_on has 'ValueError'"),
-        (one, {"retry_on": 5}, "retry_on has 5"),
+        ("mail", {}, r"@app.task\(queue=...\)"),
+        (one, {"retry_on": "ValueError"}, "'ValueError' in `retry_on=`"),
+        (one, {"retry_on": 5}, "5 in `retry_on=`"),
     ],
 )
 def test_what_cannot_be_a_task(app: App, function: Any, options: dict[str, Any], text: str) -> None:
@@ -229,7 +229,7 @@ def test_what_cannot_be_a_task(app: App, function: Any, options: dict[str, Any],
     ("options", "text"),
     [
         ({"priority": 256}, "priority is 256: a whole number 0 .. 255"),
-        ({"priority": "high"}, "priority is 'high': must be a whole number"),
+        ({"priority": "high"}, "priority is 'high': must be an integer"),
         ({"queue": " "}, "queue is ' '"),
         ({"name": "a\nb"}, "no control characters"),
         ({"timeout": 0}, "timeout is 0"),
@@ -237,7 +237,7 @@ def test_what_cannot_be_a_task(app: App, function: Any, options: dict[str, Any],
         ({"retry": Retry(max_attempts=0)}, "retry.max_attempts is 0"),
         ({"unique": ""}, "unique.key"),
         ({"tags": ["a", "a"]}, "no two alike"),
-        ({"headers": {"a": 1}}, "headers is 1: must be text"),
+        ({"headers": {"a": 1}}, "headers is 1: must be a string"),
         ({"headers": {"a": "b" * 9_000}}, "headers has"),
     ],
 )
@@ -257,7 +257,7 @@ def test_a_name_is_taken_once(app: App) -> None:
 
 
 def test_an_option_that_is_none(app: App) -> None:
-    with pytest.raises(TypeError, match=r"@app\.task\(\) has no option 'que'; did you mean 'queue'"):
+    with pytest.raises(TypeError, match=r"@app\.task\(\) has no option 'que'.*'queue'"):
         app.task(que="a")(one)  # type: ignore[call-overload]
 
 
@@ -267,7 +267,7 @@ def test_handlers_are_checked_when_a_worker_asks(app: App) -> None:
     @app.task
     def wrong(a: Missing) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    with pytest.raises(ConfigError, match="argument 'a': its type Missing cannot be found"):
+    with pytest.raises(ConfigError, match="argument 'a': the type Missing cannot be found"):
         _ = app.handlers
 
 

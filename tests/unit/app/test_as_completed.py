@@ -91,7 +91,7 @@ def test_a_time_out_is_for_all_of_them(broker: MemoryBroker) -> None:
     began = broker.now
     waiting = as_completed(handles, timeout=100)
     assert [next(waiting), next(waiting)] == [handles[0], handles[2]]
-    with pytest.raises(WaitTimeout, match="2 tasks have not ended within 100 s"):
+    with pytest.raises(WaitTimeout, match="100 s: 2 tasks"):
         next(waiting)
     assert 100 <= (broker.now - began).total_seconds() < 103
     assert [handle.result() for handle in as_completed(handles[1::2])] == [1000, 2000]
@@ -99,14 +99,14 @@ def test_a_time_out_is_for_all_of_them(broker: MemoryBroker) -> None:
 
 def test_what_never_ends_or_is_gone(broker: MemoryBroker) -> None:
     lonely = nap.options(queue="nobody").submit(1)
-    with pytest.raises(WaitTimeout, match="1 task has not ended, and nothing more will happen"):
+    with pytest.raises(WaitTimeout, match="forever: 1 task"):
         list(as_completed([lonely]))
     [unknown] = as_completed([nap.handle(bytes(16))])
     with pytest.raises(NotFound):
         unknown.result()
     with pytest.raises(InvalidRequest, match="several apps"):
         as_completed([lonely, App().handle(bytes(16))])
-    with pytest.raises(InvalidRequest, match=r"must be a handle from submit"):
+    with pytest.raises(InvalidRequest, match=r"must be a handle from"):
         as_completed([lonely.id])  # type: ignore[list-item]
 
 
@@ -179,5 +179,5 @@ def test_a_function_that_remembers_takes_no_slot_and_keeps_their_order(
     assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
     assert handle.result(timeout=2_000) == [300, 600]
     late = task.submit(timeout)
-    with pytest.raises(TaskFailed, match=f"{left} tasks have not ended within {timeout} s"):
+    with pytest.raises(TaskFailed, match=f"{timeout} s: {left} tasks"):
         late.result(timeout=20_000)

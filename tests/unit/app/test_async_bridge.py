@@ -224,7 +224,7 @@ def test_a_handler_stops_no_other_on_its_loop(runtime: Any) -> None:
 
     with inline(app):
         assert parent.submit("aresult").result() == 2
-        with pytest.raises(TaskFailed, match=r"write `await handle.aresult\(\)`"):
+        with pytest.raises(TaskFailed, match=r"`await handle.aresult\(\)`"):
             parent.submit("result").result()
         with pytest.raises(TaskFailed, match=r"`handle.aevents\(\)`"):
             parent.submit("events").result()

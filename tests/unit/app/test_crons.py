@@ -135,7 +135,7 @@ def test_what_makes_no_sense_is_said_where_it_stands(expression: str, options: d
         ("*/90 * * * *", {}, 'write "@every 90m"'),
         ("@daily", {"start": START, "end": START.timestamp() - 1}, "before it starts"),
         ("@yearly", {"start": START, "end": START.timestamp() + 60}, "none of its times"),
-        ("@daily", {"misfire": "skip", "grace": 0}, "grace is 0: leaves out each run"),
+        ("@daily", {"misfire": "skip", "grace": 0}, "grace is 0: .*misfire"),
     ],
 )
 def test_a_program_with_a_schedule_that_does_not_do_what_it_says_runs_on(
@@ -164,11 +164,11 @@ def test_each_schedule_has_a_name_and_stands_over_a_task() -> None:
     def clean() -> None: ...
 
     app.cron("@daily")(clean)
-    with pytest.raises(ConfigError, match="two schedules 'clean'"):
+    with pytest.raises(ConfigError, match=r"two schedules .*'clean'"):
         app.cron("@hourly")(clean)
-    with pytest.raises(ConfigError, match=r"write @app.task between"):
+    with pytest.raises(ConfigError, match=r"Add `@app.task`"):
         app.cron("@hourly")(len)  # type: ignore[type-var]
-    with pytest.raises(TypeError, match="did you mean 'tz'"):
+    with pytest.raises(TypeError, match="Did you mean 'tz'"):
         app.cron("@hourly", tzz="UTC")  # type: ignore[call-arg]
     (spec,) = app.crons
     assert (spec.name, spec.expression, spec.task.type) == ("clean", "@daily", "clean")
@@ -226,24 +226,24 @@ def test_a_task_that_could_never_run_is_not_put_on_a_schedule(end: str, wait: di
 
     app.cron("@daily")(clean.options(**{end: 61}, **wait))  # type: ignore[arg-type]
     assert len(app.crons) == 1
-    with memory_broker() as broker, pytest.raises(InvalidRequest, match=f"{end} is 60: is over before its"):
+    with memory_broker() as broker, pytest.raises(InvalidRequest, match=f"{end} is 60: must be longer than"):
         broker.client.set_cron("a", "@daily", "clean", **{end: 60}, **wait)
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"delay": 60, "deadline": 5}, "deadline is over before its delay of 60 s"),
-        ({"timeout": 60, "deadline": 5}, "timeout is longer than its deadline"),
-        ({"retry": Retry(backoff_base=60, cap=5)}, "each wait is 5 s"),
-        ({"unique": Debounce("k", 60, at_most=5)}, "each waits for 5 s"),
+        ({"delay": 60, "deadline": 5}, "`deadline` .* delay of 60 s"),
+        ({"timeout": 60, "deadline": 5}, "`timeout` .* deadline of 5 s"),
+        ({"retry": Retry(backoff_base=60, cap=5)}, "`retry.backoff_base` .* 5 s"),
+        ({"unique": Debounce("k", 60, at_most=5)}, "`debounce.seconds` .* 5 s"),
     ],
 )
 def test_options_that_make_no_sense_together_are_told(options: Any, said: str) -> None:
     with pytest.warns(RuntimeWarning, match=said) as warned:
         App().task(**options)(len)
     assert warned[0].filename == __file__
-    with memory_broker() as broker, pytest.raises(InvalidRequest, match=r"longer than|is over before"):
+    with memory_broker() as broker, pytest.raises(InvalidRequest, match="longer than"):
         broker.client.set_cron("a", "@daily", "clean", **options)
 
 

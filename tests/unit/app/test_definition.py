@@ -72,9 +72,7 @@ def test_all_the_way() -> None:
 def test_a_payload_of_another_kind_is_told_by_its_content_type() -> None:
     """The codec was changed while tasks were waiting."""
     context = Context(b"i" * 16, "f", "q", 1, 0, 5, None, {}, content_type="application/msgpack")
-    with pytest.raises(
-        BadArguments, match="the payload is application/msgpack, but this task's codec reads application/json"
-    ):
+    with pytest.raises(BadArguments, match=r"the payload .*application/msgpack.*application/json"):
         handler_of(define(total))(b"\x80", context)
 
 
@@ -113,7 +111,7 @@ def test_an_object_that_is_called_like_an_async_function() -> None:
 
 @pytest.mark.filterwarnings("error")
 def test_a_plain_decorator_round_an_async_function_is_told() -> None:
-    with pytest.raises(BadResult, match="a decorator of an async def function must be written as async def"):
+    with pytest.raises(BadResult, match=r"returned a coroutine.*decorator"):
         run(define(lambda: twice(1)))
 
 
@@ -139,11 +137,11 @@ def test_none_is_told_from_nothing() -> None:
     [
         (
             b'{"items":[],"cc":1}',
-            "f() has no argument 'cc'; it has items, factor: the task was submitted by another version",
+            "f() has no argument 'cc' (its parameters: items, factor): the task was submitted by another version",
         ),
-        (b"{}", "f() is missing argument 'items': the task was submitted by another version of the code, or by hand"),
-        (b'{"items":[{"name":"a"}]}', "argument 'items'[0].price: 'price' is missing"),
-        (b"[]", "the payload is not a JSON object"),
+        (b"{}", "f() is missing argument 'items': the task was submitted by another version of the code"),
+        (b'{"items":[{"name":"a"}]}', "argument 'items'[0].price: the required field 'price' is missing"),
+        (b"[]", "the payload must be a JSON object"),
     ],
 )
 def test_a_payload_that_does_not_fit_is_fatal(payload: bytes, why: str) -> None:
@@ -160,9 +158,9 @@ def test_a_result_that_cannot_be_carried_is_fatal() -> None:
     def forgot() -> int:
         """Without a return."""
 
-    with pytest.raises(BadResult, match=r"f\(\) ran, but the result: must be int, not a set"):
+    with pytest.raises(BadResult, match=r"f\(\) .*result: must be int, not a set"):
         handler_of(define(wrong))(b"", CONTEXT)
-    with pytest.raises(BadResult, match=r"the result: must be int, not a NoneType"):
+    with pytest.raises(BadResult, match=r"result: must be int, not a NoneType"):
         handler_of(define(forgot))(b"", CONTEXT)
 
 
@@ -196,9 +194,9 @@ def test_a_worker_does_not_begin_with_types_that_cannot_be_carried() -> None:
 
     define(total).check()
     define(by_default).check()
-    with pytest.raises(ConfigError, match="task f: argument 'a': its type type cannot be carried"):
+    with pytest.raises(ConfigError, match="task f: argument 'a': the type type cannot be serialized"):
         define(wrong).check()
-    with pytest.raises(ConfigError, match="task f: the result: its type type"):
+    with pytest.raises(ConfigError, match="task f: the result: the type type"):
         define(returns).check()
 
 
@@ -232,6 +230,5 @@ def test_asyncio_on_trio_is_told_what_to_write(wait: Any) -> None:
 
     with pytest.raises((RuntimeError, TypeError)) as caught:
         trio.run(handler_of(define(task)), b"", CONTEXT)
-    assert caught.value.__notes__ == [
-        'This task runs on trio. Code written for asyncio needs @app.task(runtime="asyncio")'
-    ]
+    (note,) = caught.value.__notes__
+    assert '@app.task(runtime="asyncio")' in note

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import trio
 
 from tests.unit.app.rig import Worker, failed
 from tq import App, NotFound, RemoteError, Retry, TaskCancelled, TaskExpired, TaskFailed, TaskHandle, WaitTimeout
+from tq.app.handle import EXPLAIN_TIMEOUT_S
 from tq.client.models import Submitted, TaskInfo
-from tq.errors import InvalidRequest, InvalidState
-from tq.testing import inline
+from tq.errors import BrokerUnavailable, InvalidRequest, InvalidState
+from tq.testing import inline, memory_broker
 
 
 def fails(word: str) -> int:
@@ -27,7 +29,7 @@ def test_a_failure_arrives_with_its_traceback(app: App, worker: Worker) -> None:
     with pytest.raises(TaskFailed) as caught:
         handle.result(5)
     text = str(caught.value)
-    assert "failed, 1 attempt" in text
+    assert "failed after 1 attempt" in text
     assert "ValueError: no such mailbox" in text
     assert 'raise ValueError(f"no such {word}")' in text
     assert "tq/app/definition.py" not in text  # what stands between the worker and the function is of no use to anybody
@@ -103,7 +105,7 @@ def handle_of(app: App, **fields: Any) -> tuple[TaskHandle[Any], TaskInfo]:
 
 def test_a_result_that_is_gone(app: App) -> None:
     handle, info = handle_of(app, state="completed", result=None)
-    with pytest.raises(NotFound, match="its result has been deleted after its result_ttl"):
+    with pytest.raises(NotFound, match="result_ttl"):
         handle._result_of(info)
 
 
@@ -134,3 +136,33 @@ def test_the_errors_of_handlers_name_them(app: App, worker: Worker) -> None:
     app.task(name="t", give_up_on=ValueError)(fails).submit("x")
     (said,) = worker.run()
     assert failed(said) == ("ValueError", "no such x", True)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_result_timeout_includes_the_explanation(is_async: bool) -> None:
+    app = App()
+    task = app.task(works)
+    with memory_broker() as broker, app.use(broker.client):
+        handle = task.submit(3)
+        with pytest.raises(WaitTimeout) as caught:
+            trio.run(handle.aresult, 5) if is_async else handle.result(5)
+        assert handle.explain().why in str(caught.value)
+
+
+@pytest.mark.parametrize(("timeout", "explain_requests"), [(0, 0), (0.001, 1)])
+def test_result_timeout_does_not_depend_on_the_explanation(timeout: float, explain_requests: int) -> None:
+    timeouts = []
+
+    class UnavailableClient:
+        def wait(self, id: bytes, timeout: float) -> None:
+            raise WaitTimeout("timed out", detail={"state": "pending"})
+
+        def explain(self, id: bytes, *, timeout: float) -> None:
+            timeouts.append(timeout)
+            raise BrokerUnavailable("no response")
+
+    app = App()
+    with app.use(UnavailableClient()), pytest.raises(WaitTimeout) as caught:
+        app.handle(bytes(16)).result(timeout)
+    assert (caught.value.message, caught.value.detail) == ("timed out", {"state": "pending"})
+    assert timeouts == [EXPLAIN_TIMEOUT_S] * explain_requests

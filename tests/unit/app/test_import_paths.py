@@ -77,7 +77,7 @@ def test_what_stands_in_no_module() -> None:
     task = here.task(name="t")(plain)
     assert copy.deepcopy(task.handle(bytes(16)))._decode == task.decode
     for value in (here, task, task.handle(bytes(16))):
-        with pytest.raises(TypeError, match=r"is not at the top level of a module.* use app\.handle\(id\)"):
+        with pytest.raises(TypeError, match=r"top level of a module.*app\.handle\(id\)"):
             pickle.dumps(value)
 
 

@@ -36,9 +36,9 @@ def test_each_option_is_a_field_of_the_task() -> None:
 
 def test_an_unknown_name_is_refused_with_the_nearest() -> None:
     o.check_names("f.options()", ["queue", "delay"], o.SUBMITTED)
-    with pytest.raises(TypeError, match=r"f\.options\(\) has no option 'prioritty'; did you mean 'priority'\?"):
+    with pytest.raises(TypeError, match=r"f\.options\(\) has no option 'prioritty'\. Did you mean 'priority'\?"):
         o.check_names("f.options()", ["prioritty"], o.SUBMITTED)
-    with pytest.raises(TypeError, match="has no option 'x'; it has concurrency, "):
+    with pytest.raises(TypeError, match=r"'x'.*: concurrency, "):
         o.check_names("f.options()", ["x"], o.SUBMITTED)
     with pytest.raises(TypeError, match="'executor'"):
         o.check_names("f.options()", ["executor"], o.SUBMITTED)
@@ -72,7 +72,7 @@ def test_fields_of_a_spec() -> None:
     }
     with pytest.raises(InvalidRequest, match="tags is 5: must be a list of strings"):
         o.fields({"tags": 5})
-    with pytest.raises(InvalidRequest, match="headers is 'a': must map strings to strings"):
+    with pytest.raises(InvalidRequest, match="headers is 'a': must be a dict"):
         o.fields({"headers": "a"})
 
 
@@ -148,9 +148,9 @@ def test_nothing_is_asked_where_nothing_is_said() -> None:
 
 @pytest.mark.parametrize("test", [5, "ValueError", int, (ValueError, 5)])
 def test_what_is_no_test(test: Any) -> None:
-    with pytest.raises(ConfigError, match=r"retry_on has .*: use exception classes"):
+    with pytest.raises(ConfigError, match=r"`retry_on=`"):
         o.gives_up(test, None)
-    with pytest.raises(ConfigError, match="give_up_on has"):
+    with pytest.raises(ConfigError, match="`give_up_on=`"):
         o.gives_up(None, test)
 
 

@@ -72,7 +72,7 @@ def test_an_early_answer_that_does_not_fit_is_named(broker: MemoryBroker) -> Non
     asked = delivered.handle(key="order-3")
     spec = delivered.question("order-3").spec()
     broker.client.complete(spec, b'{"name": "ana"}', content_type="application/json")
-    with pytest.raises(InvalidRequest, match=f"^delivered {asked.id}: the result: Delivery has no field name"):
+    with pytest.raises(InvalidRequest, match=f"delivered {asked.id}: the result: Delivery has no field name"):
         asked.result()
 
 
@@ -85,7 +85,7 @@ def test_an_early_answer_that_does_not_fit_can_be_replaced(broker: MemoryBroker)
     broker.client.complete(delivered.question("order-4").spec(), b'{"sig": 1}', content_type="application/json")
     broker.worker(app)
     handle, id = waits_for_the_carrier.submit("order-4"), delivered.handle(key="order-4").id
-    with pytest.raises(TaskFailed, match=f"To replace this answer: tq purge {id}, answer again, and retry"):
+    with pytest.raises(TaskFailed, match=f"`tq purge {id}`"):
         handle.result()
     broker.client.purge(id)
     assert delivered.complete("order-4", ANA)
@@ -94,7 +94,7 @@ def test_an_early_answer_that_does_not_fit_can_be_replaced(broker: MemoryBroker)
 
 
 def test_a_question_is_not_taken_for_a_yes() -> None:
-    with pytest.raises(InvalidState, match=r"allowed.task\(\) is the question, not its answer: await it"):
+    with pytest.raises(InvalidState, match=r"allowed.task\(\) as a boolean"):
         bool(allowed.task("May I?"))
 
 
@@ -114,7 +114,7 @@ def test_who_explains_a_function_that_waits_says_how_to_answer(broker: MemoryBro
 def test_there_will_be_no_answer() -> None:
     asked = allowed.task().submit()
     asked.fail("nobody is here")
-    with pytest.raises(TaskFailed, match=r"has no answer\nnobody is here$"):
+    with pytest.raises(TaskFailed, match=r"marked as failed\nnobody is here$"):
         asked.result()
 
 
@@ -140,7 +140,7 @@ def test_it_expires(broker: MemoryBroker) -> None:
     broker.advance(3601)
     assert asked.status().state == "expired"
     assert asked.explain().why.startswith("expired: this promise")
-    with pytest.raises(TaskExpired, match="nobody had answered in time"):
+    with pytest.raises(TaskExpired, match="promise was not completed"):
         asked.result()
 
 
@@ -157,9 +157,9 @@ def test_a_retry_asks_again(broker: MemoryBroker) -> None:
 
 
 def test_a_name_is_declared_once() -> None:
-    with pytest.raises(ConfigError, match="'allowed' is taken"):
+    with pytest.raises(ConfigError, match=r"'allowed': .* already has this name"):
         app.promise("allowed", bool)
-    with pytest.raises(ConfigError, match="'allowed' is taken"):
+    with pytest.raises(ConfigError, match=r"'allowed': .* already has this name"):
         app.task(name="allowed")(work.function)
 
 

@@ -26,7 +26,7 @@ def test_completed_is_no_error() -> None:
     ("state", "cls", "text"),
     [
         ("cancelled", TaskCancelled, "task 0192 (mail.send) was cancelled"),
-        ("expired", TaskExpired, "task 0192 (mail.send) expired: it had not started in time"),
+        ("expired", TaskExpired, "task 0192 (mail.send) expired: it did not start in time"),
         ("skipped", TaskSkipped, "task 0192 (mail.send) was skipped"),
     ],
 )
@@ -44,7 +44,7 @@ def test_a_failure_shows_all_there_is() -> None:
     assert isinstance(error, TaskFailed)
     text = str(error)
     assert text.startswith(
-        "task 0192 (mail.send) failed, 5 attempts and 1 crash: failed\nValueError: no such mailbox\n"
+        "task 0192 (mail.send) failed after 5 attempts and 1 crash: failed\nValueError: no such mailbox\n"
     )
     assert '  File "mail.py", line 3, in send' in text
     assert error.detail == {
@@ -61,7 +61,7 @@ def test_a_failure_shows_all_there_is() -> None:
 def test_a_failure_without_an_error() -> None:
     error = outcome_error(info("dead", attempt=1, reason="poison"))
     assert isinstance(error, TaskFailed)
-    assert str(error) == "task 0192 (mail.send) failed, 1 attempt: its worker was lost repeatedly while it ran"
+    assert str(error) == "task 0192 (mail.send) failed after 1 attempt: its workers crashed too often"
     assert error.remote == RemoteError("WorkerLost", "its worker was lost repeatedly while it ran", "")
 
 

@@ -47,7 +47,7 @@ def test_parts_beyond_the_bound_are_dropped(app: App, worker: Worker, monkeypatc
 def test_a_part_that_cannot_go_is_refused(app: App, worker: Worker) -> None:
     @app.task
     def speak() -> str:
-        with pytest.raises(PayloadTooLarge, match="a part has at most"):
+        with pytest.raises(PayloadTooLarge, match="cannot stream a partial result"):
             current().stream(b"x" * (limits.WORD_BYTES_MAX + 1))
         return "said"
 

@@ -82,7 +82,7 @@ def test_options_of_the_declaration_and_of_the_submit(app: App) -> None:
         "scheduled",
     )
     assert repr(bound) == f"<BoundTask {declared.name}>"
-    with pytest.raises(TypeError, match="did you mean 'delay'"):
+    with pytest.raises(TypeError, match="Did you mean 'delay'"):
         declared.options(dellay=5)  # type: ignore[call-arg]
 
 
@@ -99,7 +99,7 @@ def test_limits_by_the_arguments_of_the_call(app: App) -> None:
     nobody = limited.spec("")
     assert (nobody.concurrency_key, nobody.concurrency, nobody.rate, nobody.fair_key) == (None, None, "5/s", None)
     assert limited.submit("").outcome == limited.submit("ana").outcome == "created"
-    with pytest.raises(InvalidRequest, match="goes with concurrency_key"):
+    with pytest.raises(InvalidRequest, match="requires a concurrency_key"):
         app.task(name="wrong", concurrency=2)(send)
 
 
@@ -112,7 +112,7 @@ def test_tags_of_the_arguments_of_the_call(app: App) -> None:
     assert [handle.status().tags[0] for handle in task.submit_many([("a",), ("b",)])] == ["a", "b"]
     with pytest.raises(InvalidRequest, match="must be a list of strings"):
         task.options(tags=lambda to: to).spec("ana")
-    with pytest.raises(InvalidRequest, match=r"makes its tags of its arguments.*give the tags by options"):
+    with pytest.raises(InvalidRequest, match=r"`tags=`.*\.options\(tags="):
         task.call(("ana",), {}, "body")
 
 
@@ -161,7 +161,7 @@ def test_arguments_are_checked_at_the_submit(app: App) -> None:
     task = app.task(send)
     for args, kwargs, text in (
         ((), {}, "send() is missing argument 'to'"),
-        (("a",), {"bcc": 1}, "has no argument 'bcc'; it has to, body, cc"),
+        (("a",), {"bcc": 1}, "has no argument 'bcc' (its parameters: to, body, cc)"),
         ((5,), {}, "argument 'to': must be str, not an int (5)"),
         (("a",), {"cc": [1]}, "argument 'cc'[0]: must be str"),
         (("a",), {"cc": {"x"}}, "argument 'cc'"),
@@ -187,7 +187,7 @@ def test_many_in_one_request(app: App, worker: Worker) -> None:
     [
         ([("a",), (5,)], "call 1 of the batch: argument 'to': must be str"),
         ([("a",), {}], "send() is missing argument 'to'"),
-        (["abc"], "call 0 of the batch: a call is 'abc': must be a tuple or a dict of arguments"),
+        (["abc"], "call 0 of the batch: a call is 'abc': must be a tuple"),
         ([("a",), ("b",), 5], "call 2 of the batch"),
     ],
 )
@@ -204,7 +204,9 @@ def test_refused_items_are_told_and_the_others_taken(app: App, worker: Worker) -
     first = task.options(idempotency_key="k").submit("a")
     with pytest.raises(BatchRefused) as caught:
         task.options(idempotency_key="k").submit_many([("a",), ("b",), ("c",)])
-    assert caught.value.message.startswith("2 of 3 calls were not accepted (1, 2); call 1 conflict: ")
+    assert caught.value.message.startswith(
+        "2 of 3 calls were not accepted (positions 1, 2). Call 1 has the outcome 'conflict': "
+    )
     items = caught.value.items
     assert [item.outcome for item in items] == ["duplicate", "conflict", "conflict"]
     assert items[0].id == first.id

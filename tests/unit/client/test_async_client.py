@@ -313,7 +313,7 @@ def test_close_ends_calls(run: Run) -> None:
             await client.close()
             await client.close()
         await call(lambda: client.get(ID))
-        assert [text.partition(":")[0] for text in said] == ["this client is closed"] * 4
+        assert [text.partition(".")[0] for text in said] == ["this client is closed"] * 4
         assert ["unknown" in text for text in said].count(True) == 2
 
     with FakeBroker(lambda r: m.SubscribeReply(r.rid, 9, True) if isinstance(r, m.Subscribe) else None) as broker:
@@ -359,7 +359,7 @@ def test_a_client_is_used_inside_of_its_block_and_once(run: Run) -> None:
             await client.get(ID)
         async with client:
             pass
-        with pytest.raises(InvalidState, match="create a new"):
+        with pytest.raises(InvalidState, match="only once"):
             async with client:
                 pass
 

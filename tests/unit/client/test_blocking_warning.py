@@ -34,7 +34,7 @@ def test_who_waits_with_his_loop_is_told(backend: Any) -> None:
                 client.wait(ID, 0.01)
             assert told[0].filename == __file__
             with client.events(timeout=0.01) as events:
-                with pytest.warns(RuntimeWarning, match="`async for event in events`") as told:
+                with pytest.warns(RuntimeWarning, match=r"`client\.events\(\)`") as told:
                     assert not list(events)
                 assert told[0].filename == __file__
             with pytest.raises(WaitTimeout):

@@ -109,7 +109,7 @@ def test_a_conflict_says_which_task_is_there() -> None:
     error = Submitted.of([2, 4, b"o" * 16, to_wire(Conflict("this key is taken"))], ID).error
     assert error is not None
     there = models.to_text(b"o" * 16)
-    assert error.message == f"this key is taken: {there}, completed"
+    assert error.message == f"this key is taken (existing task: {there}, completed)"
     assert error.detail == {"id": there, "state": "completed"}
 
 

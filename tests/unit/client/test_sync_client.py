@@ -78,7 +78,7 @@ def test_a_client_that_cannot_be_made_says_what_is_wrong(values: dict[str, Any])
 def test_who_gives_a_task_for_its_id_is_helped() -> None:
     with FakeBroker(created) as broker, Client(broker.address) as client:
         task: Any = client.submit("echo")
-        with pytest.raises(InvalidRequest, match="give its"):
+        with pytest.raises(InvalidRequest, match=r"`\.id`"):
             client.get(task)
 
 
@@ -461,7 +461,7 @@ def test_wait_asks_again_until_the_end() -> None:
 def test_wait_ends_in_time() -> None:
     with FakeBroker(lambda _request: None) as broker, Client(broker.address) as client:
         begun = time.monotonic()
-        with pytest.raises(WaitTimeout, match="goes on"):
+        with pytest.raises(WaitTimeout, match="not cancelled"):
             client.wait(ID, 0.2)
         assert time.monotonic() - begun < 5
         assert broker.requests[0].wait_ms <= 200
@@ -680,7 +680,7 @@ def test_stale_outcomes_raise_alone_and_stand_in_batches() -> None:
     with FakeBroker(worker) as broker, Client(broker.address) as client:
         session = client.register_worker(["echo"])
         worker.reports = [[2, 4], 0, [2, None], 1]
-        with pytest.raises(StaleFence, match="completed now"):
+        with pytest.raises(StaleFence, match="now completed"):
             session.release((ID, 7))
         said = session.complete_many([((ID, 7), b""), ((ID, 8), b""), ((ID, 9), b"")])
         assert (said[0], said[2]) == ("applied", "already")

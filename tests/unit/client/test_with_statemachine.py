@@ -227,7 +227,7 @@ def test_an_attempt_keeps_something_for_the_next_one(client: Client, session: Se
     assert session.checkpoint((task.id, grant.fence), bytearray(b"more")) == "applied"
     assert client.get(task.id).checkpoint_bytes == 4
     session.release(grant)
-    with pytest.raises(StaleFence, match="pending now"):
+    with pytest.raises(StaleFence, match="now pending"):
         session.checkpoint(grant, b"late")
     (again,) = session.claim()
     assert again.checkpoint == b"more"

@@ -54,8 +54,11 @@ _BELIEVED: Final = frozenset(reason.name.lower() for reason in BELIEVED)
 
 def result(flow: Workflow[Any], timeout: float | None) -> Any:
     """Submit it and wait for its result."""
-    if waiting_context("waiting for a task") is not None and loop_here():
-        raise InvalidState("result() would block the event loop: await it, or its aresult(timeout=...)")
+    if waiting_context("wait for a task") is not None and loop_here():
+        raise InvalidState(
+            "cannot call `result()` in an `async def` task, because it would block the event loop. Await the "
+            "workflow, or use `await workflow.aresult(timeout=...)`."
+        )
     return run(_result_of_flow(flow, timeout))
 
 
@@ -69,7 +72,7 @@ def _result_of_flow(flow: Workflow[Any], timeout: float | None) -> Acts[Any]:
             f"cannot submit {flow.name} and wait for it inside a transaction with an outbox, because it starts only "
             "after the commit. Call submit() here, and wait for the handle after the relay has delivered the task."
         )
-    context = waiting_context("waiting for a task")
+    context = waiting_context("wait for a task")
     if context is None:
         handle = yield Act(flow.submit, flow.asubmit)
         return (yield Act(partial(handle.result, timeout), partial(handle.aresult, timeout)))
@@ -162,7 +165,9 @@ def _awaiting(one: Operation, handle: TaskHandle[Any], timeout: float | None, *,
             except WaitTimeout:
                 if not left_ms:
                     raise WaitTimeout(
-                        f"{one.name} has not ended within {timeout:g} s; it goes on", detail={"id": handle.id}
+                        f"timed out after {timeout:g} s waiting for {one.name}, which was not cancelled. Run `tq "
+                        f"explain {handle.id}` to see why it has not finished.",
+                        detail={"id": handle.id},
                     ) from None
             finally:
                 memory.waits.looks -= 1

@@ -27,7 +27,9 @@ def waiting_context(what: str) -> Context | None:
     """None: no handler runs here. Raises InvalidState."""
     context = CURRENT.get(None)
     if STEP.get() is not None and context is not None and context.channel is not None:
-        raise InvalidState(f"{what} within a step: a step runs to its end; wait in the function that calls it")
+        raise InvalidState(
+            f"cannot {what} inside a step, because a step cannot be suspended. Move the wait into the task function."
+        )
     return None if context is None or context.channel is None else context
 
 

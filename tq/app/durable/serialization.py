@@ -41,7 +41,10 @@ def decode(codec: Codec, content_type: str, data: bytes, hint: Any = Any) -> Any
     if name and hint is Any:
         hint = class_of(name)
         if hint is None:
-            raise InvalidRequest(f"{name} is not there any more, or its module is not imported")
+            raise InvalidRequest(
+                f"cannot deserialize a stored step result: its class {name} no longer exists, or its module has not "
+                "been imported"
+            )
     return codec.decode(data, content_type, hint)
 
 

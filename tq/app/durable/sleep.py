@@ -43,7 +43,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         ```
     """
     for_ms, until_ms = _time(until)
-    context = waiting_context("sleep()")
+    context = waiting_context("call `sleep()`")
     if context is None:
         seconds = ((for_ms or 0) if until_ms is None else max(0, until_ms - RealClock().wall_ms())) / 1000
         if loop_here():
@@ -84,7 +84,7 @@ def _time(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
     """(so long, until when) in ms. Raises InvalidRequest."""
     if isinstance(until, datetime):
         if until.tzinfo is None:
-            raise InvalidRequest.of("until", until, "must have a time zone, as datetime.now(UTC) has")
+            raise InvalidRequest.of("until", until, "must have a time zone, as in `datetime.now(UTC)`")
         return None, round(until.timestamp() * 1000)
     if isinstance(until, timedelta):
         until = until.total_seconds()

@@ -60,13 +60,17 @@ class _Step(Generic[P, R]):
         context = CURRENT.get(None)
         if context is None and is_worker():
             raise NotInHandler(
-                f"step {self.identity.name} was called where no handler runs, so no task can remember it: in a thread "
-                "of your own call a step(...) that the handler has made, as in pool.map(step(f), files)"
+                f"step {self.identity.name} was called outside any task, so its result cannot be stored. To run a "
+                "step in your own thread, wrap the function with `step()` inside the task, as in `pool.map(step(f), "
+                "files)`."
             )
         if STEP.get() is None:
             return context
         if self.undo is not None and context is not None and context.channel is not None:
-            raise InvalidState(f"step {self.identity.name} has an undo, and cannot be a part of another step")
+            raise InvalidState(
+                f"cannot call step {self.identity.name} inside another step because it has an `undo`. Call it from "
+                "the task function."
+            )
         return None
 
     def result(self) -> R | None:
@@ -81,7 +85,10 @@ class _Step(Generic[P, R]):
         """
         context = current()
         if self.undo is None or not is_undo(context):
-            raise InvalidState(f"result() of step {self.identity.name} is for the task that undoes it")
+            raise InvalidState(
+                f"cannot call `result()` on step {self.identity.name} here: it is available only inside the step's "
+                "`undo` task"
+            )
         if context.undone is None:
             context.undone = run(self.undo.app, finding(context))
         for one in context.undone:
@@ -103,8 +110,9 @@ class Step(_Step[P, R]):
                 return self.function(*args, **kwargs)  # type: ignore[no-any-return]
         if loop_here():
             raise InvalidState(
-                f"step {self.identity.name} is a plain function, and would block the event loop: "
-                "await to_thread(step(f), ...) of asyncio, or to_thread.run_sync of trio or anyio"
+                f"cannot call step {self.identity.name} in an `async def` task: it is a `def` function and would "
+                "block the event loop. Run it in a thread with `asyncio.to_thread(step(f), ...)`, or with "
+                "`to_thread.run_sync` from trio or anyio."
             )
         _check_transaction(self.identity.name)
         call = Call(self.identity, context, args, kwargs, self._maker)
@@ -264,8 +272,8 @@ def _check_transaction(name: str) -> None:
     for connection in django.connections.all(initialized_only=True):
         if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
             raise InvalidState(
-                f"step {name} is called within transaction.atomic(): what it returns would be remembered, and what the "
-                "transaction has changed may be rolled back. Begin the transaction within the step"
+                f"cannot call step {name} inside `transaction.atomic()`: its result would stay stored even if the "
+                "transaction rolled back. Open the transaction inside the step instead."
             )
 
 
@@ -274,7 +282,7 @@ def _name_of(function: Any, key: Key | None) -> str:
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None)
     if key is None and (name is None or "<" in name):
         raise InvalidRequest(
-            f"{function!r} has no name by which a later run could know it: make it a function of its module, or say "
-            "step(key=...)(function)"
+            f"cannot make {function!r} a step: it has no stable name by which a replay could identify it. Define it "
+            "at the top level of a module, or use `step(key=...)(function)`."
         )
     return str(name or type(function).__qualname__)

@@ -12,7 +12,7 @@ from tq.app.durable.early_submits import remember_noted
 from tq.app.durable.serialization import again, decode, encode, packed
 from tq.app.durable.step_identity import PLAIN, Identity
 from tq.app.durable.step_keys import counted, digest
-from tq.app.serialization.codecs import JsonCodec
+from tq.app.serialization.codecs import JsonCodec, invalid_result_message
 from tq.app.serialization.typed_json import listed
 from tq.app.task import BoundTask
 from tq.client import specs
@@ -163,7 +163,7 @@ class Operation:
                 content_type, data = encode(self._codec, value, hint)
             given = self._decoded(content_type, data)
         except InvalidRequest as error:
-            raise StepFailed(f"step {self.name} ran, but {error.message}") from error
+            raise StepFailed(invalid_result_message(f"step {self.name}", error)) from error
         self._remember_result(content_type, data)
         return given
 

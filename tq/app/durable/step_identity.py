@@ -95,5 +95,7 @@ def _plain(value: object, what: str) -> bytes:
         content_type, data = encode(PLAIN, value)
     except InvalidRequest as error:
         why = error.detail.get("why", error.message)
-        raise InvalidRequest(f"{what}: {why}. Or say what the step is known by instead: step(key=...)") from error
+        raise InvalidRequest(
+            f"{what}: {why}. Alternatively, identify the call with a serializable `step(key=...)`."
+        ) from error
     return dumps(json.loads(data) if content_type.startswith(JSON) else data.hex())

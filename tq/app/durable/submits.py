@@ -136,7 +136,8 @@ def remember_undos(one: Operation, flow: Workflow[Any], *, is_known: bool) -> No
             continue
         if node.takes:
             raise InvalidRequest(
-                f"{node.name} has an undo, and takes the result of another task, which that would need"
+                f"{node.name} cannot both have an `undo` and take another task's result, because the compensation's "
+                "arguments must be known at submission. Await the earlier task, and pass its result as an argument."
             )
         key = digest(one.key, number.to_bytes(4), b"undo")
         if one.memory.ask(key) is None and not is_known:
@@ -151,7 +152,9 @@ def _check_outside(flow: Workflow[Any]) -> None:
     """Raises InvalidState for an undo that nobody would remember."""
     context = CURRENT.get(None)
     if context is not None and context.channel is not None and any(map(_undo_of, flow.nodes)):
-        raise InvalidState(f"{flow.name} has an undo, and cannot be submitted by a step: submit it beside that")
+        raise InvalidState(
+            f"cannot submit {flow.name} inside a step because it has an `undo`. Submit it from the task function."
+        )
 
 
 def _undo_of(node: Node | Gathered) -> Undo | None:

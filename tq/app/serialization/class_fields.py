@@ -46,10 +46,7 @@ def types_of(hint: Any) -> dict[str, Any]:
     try:
         found = _hints(kind)
     except NameError as error:
-        why = (
-            f"{kind.__name__} has a field whose type cannot be found ({error}); import it at run time, not only "
-            "under TYPE_CHECKING"
-        )
+        why = f"{kind.__name__} has a field whose type cannot be found ({error}). Import the type at run time, not only under `TYPE_CHECKING`"
         home = sys.modules.get(kind.__module__)
         is_lost = home is not None and error.name is not None and is_for_checkers(home, error.name)
         raise (Unfit if is_lost else Unknown)(why) from error

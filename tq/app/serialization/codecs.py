@@ -20,6 +20,7 @@ from tq.errors import InvalidRequest
 
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
+RESULT: Final = "the result"  # The name of a return value in messages and in `detail["field"]`.
 PLACE_CHARS_MAX: Final = 100  # of where a value stands, in a message
 
 
@@ -104,7 +105,7 @@ class JsonCodec:
             carrier = self._of_result(hint)
             return JSON, _written(value if value.__class__ in carrier.classes else carrier.to_plain(value))
         except Unfit as error:
-            raise _refused("the result", error.fault) from error
+            raise _refused(RESULT, error.fault) from error
 
     def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
         """Deserialize a call's arguments or a result to the declared types. See ``Codec.decode``.
@@ -120,11 +121,11 @@ class JsonCodec:
         if not data:
             return None  # what a function returns that returns nothing
         _check(content_type, "result")
-        plain = _loads(data, "the result")
+        plain = _loads(data, RESULT)
         try:
             return self._of_result(hint).from_plain(plain)
         except Unfit as error:
-            raise _refused("the result", error.fault) from error
+            raise _refused(RESULT, error.fault) from error
 
     def check(self, hint: Any, what: str, *, may_be_unknown: bool = False) -> None:
         """Raise ``InvalidRequest`` if no value of this type can be serialized.
@@ -158,7 +159,7 @@ class JsonCodec:
         except (ValueError, RecursionError) as error:  # of what writes JSON
             for name, value in plain.items():
                 _check_written(f"argument {name!r}", value)
-            raise InvalidRequest(f"the arguments cannot be written as JSON: {error}") from error
+            raise InvalidRequest(f"the arguments cannot be serialized as JSON: {error}") from error
 
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
         call = self._calls.get(id(hints)) or self._of_call(hints)
@@ -170,7 +171,9 @@ class JsonCodec:
             _check(content_type, "payload")
         plain = _loads(data, "the payload")
         if plain.__class__ is not dict:
-            raise InvalidRequest("the payload is not a JSON object: it must be one, with a member for each argument")
+            raise InvalidRequest(
+                'the payload must be a JSON object that maps parameter names to values, such as {"a": 1}'
+            )
         carriers = call.carriers
         name = ""
         try:
@@ -270,15 +273,15 @@ def _unwritable(plain: Any, error: Exception) -> Unfit:
     match error:
         case UnicodeEncodeError():
             return Unfit(
-                "it has half a surrogate pair, which is not a valid character; send it as bytes, for example with "
-                "os.fsencode()"
+                "the string contains an unpaired surrogate, which is not valid Unicode. Send it as bytes, for "
+                "example with `os.fsencode()`"
             )
         case RecursionError():
-            return Unfit("it is nested too deeply")
+            return Unfit("the value is nested too deeply")
         case _:
             return Unfit(
-                f"its number is too long for JSON ({error.args[0].partition(' for ')[0]}); send it as a string, for "
-                "example with hex()"
+                f"the number has too many digits for JSON ({error.args[0].partition(' for ')[0]}). Send it as a "
+                "string, for example with `hex()`"
             )
 
 
@@ -297,8 +300,8 @@ def _bytes_of(arguments: Mapping[str, Any], hints: Hints) -> bytes:
         return bytes(value)
     if name not in arguments:
         raise InvalidRequest(
-            f"argument {name!r}: it is sent as raw bytes, where its default would look like an empty value: pass it "
-            "explicitly",
+            f"argument {name!r} cannot be omitted: it is sent as raw bytes, so the worker could not tell its default "
+            "from an empty value. Pass it explicitly.",
             detail={"field": name},
         )
     raise InvalidRequest.of(f"argument {name!r}", value, "must be bytes")
@@ -308,10 +311,19 @@ def _check(content_type: str, what: str) -> None:
     """``""`` and plain bytes are taken for JSON: who submits from a shell or another language says no more."""
     if content_type not in ("", BYTES, JSON) and content_type.partition(";")[0].strip() != JSON:
         raise InvalidRequest(
-            f"the {what} is {content_type}, but this task's codec reads {JSON}: submit it with the codec that the "
-            "task declares",
+            f"the {what} has the content type {content_type}, but this task's codec reads {JSON}. Use the same codec "
+            "on the submitting side and in the worker.",
             detail={"content_type": content_type},
         )
+
+
+def invalid_result_message(function: str, error: InvalidRequest) -> str:
+    """Describe a codec's rejection of the value that a task or step returned. ``function`` names that task or step."""
+    field = str(error.detail.get("field"))
+    if "why" not in error.detail or not field.startswith(RESULT):  # The error comes from a custom codec.
+        return f"{function} returned an invalid result: {error.message}"
+    location = field.removeprefix(RESULT)
+    return f"{function} returned an invalid result{location and f' at result{location}'}: {error.detail['why']}"
 
 
 def _refused(what: str, fault: Fault) -> InvalidRequest:

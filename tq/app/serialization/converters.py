@@ -88,7 +88,7 @@ def bare_scalar(value: Any) -> Any:
         return value
     if isinstance(value, float):
         if not math.isfinite(value):
-            raise Unfit(f"JSON cannot represent {float(value)!r}; use None or a string")
+            raise Unfit(f"JSON cannot represent {float(value)!r}. Use None or a string")
         return float.__float__(value)
     return str.__str__(value) if isinstance(value, str) else int.__int__(value)
 
@@ -240,7 +240,7 @@ class Places(Carrier):
 
     def _each(self, do: list[Callable[[Any], Any]], items: Sequence[Any]) -> list[Any]:
         if len(items) != len(do):
-            raise Unfit(f"must have {len(do)} items, for {self._name}, not {len(items)}")
+            raise Unfit(f"must have {len(do)} items to match {self._name}, not {len(items)}")
         return [_part(one, item, place) for place, (one, item) in enumerate(zip(do, items, strict=True))]
 
 
@@ -265,7 +265,7 @@ class Entries(Carrier):
         if len(plain) == 1 and plain.get(ENTRIES).__class__ is list:
             rows = plain[ENTRIES]
             if not all(row.__class__ is list and len(row) == 2 for row in rows):
-                raise Unfit(f"must be a list of [key, value], for {self._name}", f".{ENTRIES}")
+                raise Unfit(f"must be a list of [key, value] pairs to match {self._name}", f".{ENTRIES}")
         found = dict(self._each(self._key.from_plain, self._item.from_plain, rows))
         return found if self._made is None else self._made(found)
 
@@ -278,7 +278,7 @@ class Entries(Carrier):
             try:
                 new_key = key if key.__class__ in keys else key_of(key)
             except Unfit as error:
-                raise Unfit(f"its key {shown(key)} {error.fault.why}") from error
+                raise Unfit(f"invalid dict key {shown(key)}: {error.fault.why}") from error
             done.append((new_key, item if item.__class__ in items else _part(item_of, item, key)))
         return done
 
@@ -333,11 +333,11 @@ class Record(Carrier):
                     value if value.__class__ in carrier.classes else _part(carrier.from_plain, value, name)
                 )
             elif is_required:
-                raise Unfit(f"{name!r} is missing", f".{name}")
+                raise Unfit(f"the required field {name!r} is missing", f".{name}")
         try:
             made = self._kind(**given)
         except Exception as error:  # what the user's class says of these values
-            raise Unfit(f"{self._kind.__name__} says {type(error).__name__}: {error}") from error
+            raise Unfit(f"{self._kind.__name__}() raised {type(error).__name__}: {error}") from error
         for name, _, _, carrier in self._late:
             if name in plain:
                 object.__setattr__(made, name, _part(carrier.from_plain, plain[name], name))
@@ -365,7 +365,7 @@ class Keyed(Carrier):
             raise _unknown(entries, self._carriers.keys(), self._kind)
         for name in self._required:
             if name not in entries:
-                raise Unfit(f"{name!r} is missing", place_of(name))
+                raise Unfit(f"the required field {name!r} is missing", place_of(name))
         done = {}
         for name, value in entries.items():
             carrier = self._carriers[name]
@@ -432,9 +432,9 @@ def _check(value: Any, kind: type | tuple[type, ...], name: str) -> None:
 
 def _check_json(plain: Any, kind: type, name: str) -> None:
     if plain.__class__ is not kind:
-        raise Unfit(f"must be {WORDS[kind]}, for {name}, not {json_kind(plain)} ({shown(plain)})")
+        raise Unfit(f"must be {WORDS[kind]} to match {name}, not {json_kind(plain)} ({shown(plain)})")
 
 
 def _unknown(entries: Mapping[Any, Any], known: Iterable[str], kind: type) -> Unfit:
     names = ", ".join(sorted(map(str, entries.keys() - known)))
-    return Unfit(f"{kind.__name__} has no field {names}: was it submitted by another version of the code?")
+    return Unfit(f"{kind.__name__} has no field {names}. Another version of the code may have sent the value")

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
-from tq.app.serialization.error_text import a, place_of, shown
+from tq.app.serialization.error_text import place_of, shown
 from tq.errors import RemoteError
 
 DEPTH_MAX: Final = 100
@@ -59,9 +59,9 @@ def fault_of(value: Any, depth: int = 0) -> Fault | None:
     if kind in SCALARS:
         return None
     if kind is float:
-        return None if math.isfinite(value) else Fault("", f"JSON cannot represent {value!r}; use None or a string")
+        return None if math.isfinite(value) else Fault("", f"JSON cannot represent {value!r}. Use None or a string")
     if depth > DEPTH_MAX:
-        return Fault("", f"it is nested deeper than {DEPTH_MAX} levels, or contains itself")
+        return Fault("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
     if isinstance(value, list):  # or of a subclass, as what follows: it comes back equal, as its base class
         return _of_items(value, depth)
     if isinstance(value, dict):
@@ -70,7 +70,7 @@ def fault_of(value: Any, depth: int = 0) -> Fault | None:
         return None
     if isinstance(value, float):
         return fault_of(float(value))
-    return Fault("", f"{a(kind)} cannot be carried as JSON; {_advice(value)}")
+    return Fault("", f"a value of type {kind.__name__} cannot be serialized as JSON. {_advice(value)}")
 
 
 def _of_items(items: list[Any], depth: int) -> Fault | None:
@@ -88,8 +88,8 @@ def _of_entries(entries: dict[Any, Any], depth: int) -> Fault | None:
         if key.__class__ is not str:
             return Fault(
                 "",
-                f"its key {shown(key)} is not a string; declare the types of the dict, as in "
-                f"dict[{key.__class__.__name__}, ...]",
+                f"the dict key {shown(key)} is not a string. Declare the key type in the type hint, as in "
+                f"`dict[{key.__class__.__name__}, ...]`",
             )
     if set(map(type, entries.values())) <= SCALARS:
         return None
@@ -103,19 +103,16 @@ def _of_entries(entries: dict[Any, Any], depth: int) -> Fault | None:
 def _advice(value: object) -> str:
     match value:
         case set() | frozenset():
-            return "use a list, or a codec of your own"
+            return "Add a `set` type hint, or convert it to a list"
         case tuple():
-            return "declare the type as tuple, use a list, or a codec of your own"
+            return "Add a `tuple` type hint, or convert it to a list"
         case RemoteError():
-            return "declare its type, as in list[str | RemoteError]"
+            return "Add it to the type hint, as in `list[str | RemoteError]`"
         case bytes() | bytearray() | memoryview():
-            return "declare the type as bytes, or use a codec of your own"
+            return "Add a `bytes` type hint, or use a custom codec"
         case Mapping():
-            return "use a dict, or a codec of your own"
+            return "Convert it to a dict, or use a custom codec"
         case Iterable() if not isinstance(value, enum.Enum):
-            return "convert it to a list, or declare its type"
+            return "Convert it to a list, or add a type hint for it"
         case _:
-            return (
-                "declare its type if it is a datetime, an enum, a dataclass or similar; for a database record, send "
-                "its id"
-            )
+            return "If it is a datetime, an enum, a dataclass or similar, add a type hint for it. Otherwise use plain data, such as a dict or a database record's ID"

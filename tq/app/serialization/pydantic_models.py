@@ -46,7 +46,7 @@ def dumps_of(model: Any) -> Any:
         try:
             plain = model.model_dump(mode="json", round_trip=True, warnings=False, **options)
         except ValueError as error:
-            why = f"Pydantic cannot write it as JSON ({error}); for bytes set ser_json_bytes and val_json_bytes to 'base64' in its model_config"
+            why = f"Pydantic cannot serialize the model as JSON ({error}). For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
             raise Unfit(why) from error
         yield plain
 

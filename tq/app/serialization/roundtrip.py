@@ -47,7 +47,7 @@ def difference(sent: Any, back: Any) -> Fault | None:
         is_scalar = isinstance(sent, (str, int, float)) and not isinstance(sent, enum.Enum)
         if is_scalar and isinstance(back, (str, int, float)) and sent == back:
             return None
-        return Fault("", f"{a(kind)} would arrive as {a(back.__class__)}; declare its actual type")
+        return Fault("", f"{a(kind)} would be deserialized as {a(back.__class__)}. Declare its actual type")
     if is_model(kind):
         return difference(parts_of_model(sent), parts_of_model(back))
     return None if _identity(sent) == _identity(back) else _changed(sent, back)
@@ -55,8 +55,8 @@ def difference(sent: Any, back: Any) -> Fault | None:
 
 def _changed(sent: Any, back: Any) -> Fault:
     if shown(sent) == shown(back):  # a secret of Pydantic, which writes stars, or an object that equals only itself
-        return Fault("", f"{shown(sent)} would arrive as another one")
-    return Fault("", f"{shown(sent)} would arrive as {shown(back)}")
+        return Fault("", f"{shown(sent)} would be deserialized as a value that is not equal to it")
+    return Fault("", f"{shown(sent)} would be deserialized as {shown(back)}")
 
 
 _SAME: Final[dict[type, Callable[[Any], Any]]] = {
@@ -96,7 +96,7 @@ def _of_fields(names: list[str], sent: Any, back: Any) -> Fault | None:
 
 def _of_items(sent: list[Any] | tuple[Any, ...], back: list[Any] | tuple[Any, ...]) -> Fault | None:
     if len(sent) != len(back):
-        return Fault("", f"{len(sent)} items would arrive as {len(back)}")
+        return Fault("", f"{len(sent)} items would be deserialized as {len(back)}")
     for number, (item, other) in enumerate(zip(sent, back, strict=True)):
         fault = difference(item, other)
         if fault is not None:
@@ -107,10 +107,10 @@ def _of_items(sent: list[Any] | tuple[Any, ...], back: list[Any] | tuple[Any, ..
 def _of_entries(sent: Mapping[Any, Any], back: Mapping[Any, Any]) -> Fault | None:
     """In their order, which is kept."""
     if len(sent) != len(back):
-        return Fault("", f"{len(sent)} entries would arrive as {len(back)}")
+        return Fault("", f"{len(sent)} entries would be deserialized as {len(back)}")
     for (key, item), (other_key, other) in zip(sent.items(), back.items(), strict=True):
         if difference(key, other_key) is not None:
-            return Fault("", f"the key {shown(key)} would arrive changed")
+            return Fault("", f"the key {shown(key)} would change when it is deserialized")
         fault = difference(item, other)
         if fault is not None:
             return Fault(f"{place_of(key)}{fault.place}", fault.why)

@@ -30,14 +30,14 @@ def _text(read: Callable[[str], Any]) -> Callable[[Any], Any]:
 
 def _of_date(value: datetime.date) -> str:
     if isinstance(value, datetime.datetime):
-        raise Unfit(f"must be date, not a datetime ({shown(value)}); send its .date()")
+        raise Unfit(f"must be date, not a datetime ({shown(value)}). Send its `.date()`")
     return value.isoformat()
 
 
 def _of_moment(value: datetime.datetime) -> str:
     """With the offset of that moment, so the hour of a clock change is told from the one before."""
     if value.utcoffset() is None:
-        raise Unfit(f"{value!r} has no time zone; use an aware one, for example datetime.now(UTC)")
+        raise Unfit(f"{value!r} has no time zone. Use a timezone-aware datetime, such as `datetime.now(UTC)`")
     return value.isoformat()
 
 
@@ -52,8 +52,8 @@ def _of_time(value: datetime.time) -> str:
     """The second of two equal hours begins with a T, which every reader of ISO 8601 skips."""
     if value.tzinfo is not None and value.utcoffset() is None:
         raise Unfit(
-            f"{value!r} has a time zone whose offset depends on the date; send a datetime, or send the name of the "
-            "zone separately"
+            f"{value!r} has a time zone whose offset depends on the date. Send a datetime, or send the zone's name "
+            "separately"
         )
     return ("T" if value.fold else "") + value.isoformat()
 
@@ -90,7 +90,7 @@ def _bytes(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except ValueError as error:
-        raise Unfit(f"must be bytes in base64: {error}") from error
+        raise Unfit(f"must be base64-encoded bytes: {error}") from error
 
 
 def _decimal(text: str) -> decimal.Decimal:
@@ -108,7 +108,7 @@ def _error(plain: Any) -> RemoteError:
     match plain:
         case {"tq:error": [str(type), str(message), str(traceback)]}:
             return RemoteError(type, message, traceback)
-    raise Unfit(f"must be the error of a task, not {json_kind(plain)} ({shown(plain)})")
+    raise Unfit(f"must be a serialized RemoteError, not {json_kind(plain)} ({shown(plain)})")
 
 
 LEAVES: Final[dict[Any, Leaf]] = {

@@ -87,7 +87,7 @@ class Exact(Carrier):
             with remembering():
                 return guarded(way, value)
         except RecursionError as error:
-            raise Unfit(f"it is nested deeper than {DEPTH_MAX} levels, or contains itself") from error
+            raise Unfit(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself") from error
 
     def _sent(self, value: Any) -> Any:
         plain = self._carrier.to_plain(value)
@@ -221,15 +221,12 @@ class _Maker:
         try:
             hint = evaluated(text, self._names)
         except NameError as error:
-            raise Unknown(f"its type {text} cannot be found ({error})") from error
+            raise Unknown(f"the type {text} cannot be found ({error})") from error
         return self.of(hint)
 
     def _of(self, hint: Any) -> Carrier:
         if isinstance(hint, Unresolved):
-            why = (
-                f"its type {hint.text} cannot be found ({hint.why}); import it at run time, not only under "
-                "TYPE_CHECKING, and define it at the top level of a module"
-            )
+            why = f"the type {hint.text} cannot be found ({hint.why}). Define it at the top level of a module, and import it at run time, not only under `TYPE_CHECKING`"
             raise (Unknown if hint.may_come else Unfit)(why)
         if isinstance(hint, (str, typing.ForwardRef)):
             text = hint if isinstance(hint, str) else hint.__forward_arg__
@@ -252,7 +249,7 @@ class _Maker:
             make = next((make for is_of, make in _MAKERS if is_of(kind)), None)
             if make is not None:
                 return self._once(hint, partial(make, self, hint, kind))
-        raise Unfit(f"its type {name_of(hint)} cannot be carried as JSON; {_advice(kind)}")
+        raise Unfit(f"the type {name_of(hint)} cannot be serialized as JSON. {_advice(kind)}")
 
     def _once(self, hint: Any, make: abc.Callable[[], Carrier]) -> Carrier:
         key = 0 if isinstance(hint, str) else id(get_origin(hint) or hint), repr(hint)
@@ -357,7 +354,8 @@ def _check_init_vars(kind: Any) -> None:
     for name, field in kind.__dataclass_fields__.items():
         if name not in kept and isinstance(field.type, dataclasses.InitVar) and _is_required(field):
             raise Unfit(
-                f"{kind.__name__} does not store its InitVar {name!r}, so it cannot be rebuilt; give it a default"
+                f"{kind.__name__} does not store its InitVar {name!r}, so it cannot be deserialized. Give the InitVar "
+                "a default"
             )
 
 
@@ -395,15 +393,15 @@ def _advice(kind: Any) -> str:
             if issubclass(kind, known):
                 return instead
         if issubclass(kind, enum.Enum) or inspect.isabstract(kind) or hasattr(kind, "model_dump"):
-            return "it has no fields of its own; declare the possible classes, as in A | B"
+            return "It is a base class. Declare the possible concrete classes instead, as in `A | B`"
     return _ADVICE
 
 
-_ADVICE: Final = "declare a dataclass or a built-in type, or send an id and load the rest in the task"
+_ADVICE: Final = "Use a dataclass or a built-in type, or send an ID and load the object inside the task"
 _INSTEAD: Final[tuple[tuple[Any, str], ...]] = (
-    (datetime.tzinfo, "send its name as str"),
-    (collections.defaultdict, "declare it as dict"),
-    (abc.Iterator, "declare it as list"),
-    (abc.Callable, "send the name of the function instead"),
+    (datetime.tzinfo, "Send the time zone's name as a `str` instead"),
+    (collections.defaultdict, "Declare it as `dict` instead"),
+    (abc.Iterator, "Declare it as `list` instead"),
+    (abc.Callable, "Send the function's name instead"),
 )
 """(class, what to write)"""

@@ -168,7 +168,10 @@ class GroupHandle(WorkflowHandle[list[T]]):
     """A reference to a submitted group.
 
     Its ``id`` is the group's ID, which you can pass to ``App.group`` and to commands such as ``tq status`` and
-    ``tq explain``.
+    ``tq explain``. Use ``results`` to wait for the members' results, and ``progress`` to count the members by state.
+
+    The other methods are inherited, and apply to the group as a whole. ``complete``, ``fail`` and ``stream`` exist only
+    for single tasks and promises.
     """
 
     __slots__ = ("_failed", "returns")
@@ -272,12 +275,13 @@ class GroupHandle(WorkflowHandle[list[T]]):
         self._raise_refusal()
         info = yield Request("wait", self.id, timeout)
         if not info.ended:
-            raise WaitTimeout(f"group {self.id} has not ended yet")
+            raise WaitTimeout(f"group {self.id} has not finished yet")
         if info.state != "completed" and self._failed == "stop":
             yield from self._blaming()
             yield from self.blaming_member()
             raise (TaskCancelled if info.state == "cancelled" else TaskFailed)(
-                f"group {self.id} is {info.state}: {info.reason}"
+                f"group {self.id} did not complete (state: {info.state}, reason: {info.reason}). Run `tq explain "
+                f"{self.id}` for details."
             )
         return (yield from self._gathering(self.id, timeout))
 
@@ -300,7 +304,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
                 elif self._failed == "keep":
                     values.append(remote_error(info))
                 elif info.state == PURGED:
-                    raise NotFound(f"task {info.id} of group {group} was purged, and its result with it")
+                    raise NotFound(f"cannot return the results of group {group}: its member {info.id} was purged")
                 elif self._failed == "stop":  # it took the place of one of this group, and failed
                     _raise(info)
             cursor = page.cursor

@@ -38,7 +38,7 @@ class Taken:
     def bind(self, context: Context) -> dict[str, Any]:
         """In a thread or a process. Raises InvalidRequest."""
         inputs = context.inputs
-        assert inputs is not None, "the task takes no results"
+        assert inputs is not None, "only a task with inputs binds results to parameters"
         to = self._stream(inputs)
         if to is not None:
             return self._streamed(to, Again(lambda: self._items(inputs, pages(context), to)))
@@ -47,7 +47,7 @@ class Taken:
 
     async def abind(self, context: Context) -> dict[str, Any]:
         inputs = context.inputs
-        assert inputs is not None, "the task takes no results"
+        assert inputs is not None, "only a task with inputs binds results to parameters"
         to = self._stream(inputs)
         if to is not None:
             return self._streamed(to, AsyncAgain(lambda: self._values(context, inputs, to)))
@@ -114,7 +114,7 @@ def _meant(to: str, rows: Rows) -> Rows:
         return rows
     for row in rows:
         if row[2] == PURGED:
-            raise InvalidRequest(f"argument {to[1:]!r} has the result of task {row[1].hex()}, which was purged")
+            raise InvalidRequest(f"argument {to[1:]!r} needs the result of task {row[1].hex()}, which was purged")
     return [row for row in rows if row[2] in ("completed", GROUP)]
 
 

@@ -42,7 +42,7 @@ class Gathering:
             if found.error is None or not _has_room(hint):
                 return self._result(found, hint)
             return found.error
-        refusal = InvalidRequest("is the result of a group, but is not declared as a list")
+        refusal = InvalidRequest("receives the results of a group, but is not declared as a list")
         for one in self.listings(hint):
             try:
                 return self._list(found, one)
@@ -62,26 +62,24 @@ class Gathering:
 
     def _list(self, found: list[Found], listing: Listing) -> Any:
         if listing.has_places and len(found) != len(listing.parts):
-            raise InvalidRequest(f"must have {len(listing.parts)} items, and the group has {len(found)} results")
+            raise InvalidRequest(f"is declared with {len(listing.parts)} items, but the group has {len(found)} results")
         values = [self.item(one, hint) for one, hint in zip(found, listing.types(len(found)), strict=True)]
         try:
             return listing.made(values)
         except (TypeError, ValueError) as error:  # what cannot be in a set; what a model of the user's says
-            raise InvalidRequest(f"cannot be made of the results of a group: {error}") from error
+            raise InvalidRequest(f"cannot be built from the group's results: {error}") from error
 
     def _result(self, parent: Parent, hint: Any) -> Any:
-        name = f"is the result of task {parent.id}"
+        name = f"needs the result of task {parent.id}"
         if parent.result is None:
-            why = (
-                "has a result that is kept no longer" if parent.error is None else f"is {parent.state}: {parent.error}"
-            )
+            why = "is no longer retained" if parent.error is None else f"is {parent.state}: {parent.error}"
             raise InvalidRequest(f"{name}, which {why}")
         if not parent.result and not parent.content_type:
             return None
         try:
             return self._codec.decode(parent.result, parent.content_type, hint)
         except InvalidRequest as error:
-            raise InvalidRequest(f"{name}: {error.message}") from error
+            raise InvalidRequest(f"{name}, which cannot be deserialized: {error.message}") from error
 
 
 def _has_room(hint: Any) -> bool:

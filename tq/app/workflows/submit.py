@@ -174,6 +174,6 @@ class _Part:
         number = [*self.specs, *self.groups][place]
         error: TqError = refused.items[place].error
         if number < len(self._all):
-            error.message = f"{self._all[number].name}, of a workflow of {len(self._all)}: {error.message}"
+            error.message = f"cannot submit the workflow because {self._all[number].name} was rejected: {error.message}"
             error.args = (error.message,)
         return error

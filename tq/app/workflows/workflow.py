@@ -40,6 +40,7 @@ from tq.app.workflows.nodes import KEPT, LEFT_OUT, Gathered, Node, Nodes, Role
 from tq.app.workflows.submit import IsIn, submitting
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted
+from tq.client.name_hints import WORKFLOW_HINTS, AttributeHints
 from tq.errors import InvalidRequest, RemoteError
 from tq.worker.attempts.own_group import Running
 
@@ -56,7 +57,7 @@ T = TypeVar("T")
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 DONE: Final = "done"
-EMPTY: Final = "a group that follows a step has at least one call: what comes next would not wait for the step"
+EMPTY: Final = "cannot chain an empty group after another task, because later tasks would not wait for that task. Add at least one call to the group, or leave the group out."
 
 
 class Step(Protocol[R_contra, P, R_co]):
@@ -65,7 +66,7 @@ class Step(Protocol[R_contra, P, R_co]):
     def task(self, result: R_contra, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]: ...
 
 
-class Workflow(Generic[R_co]):
+class Workflow(AttributeHints, Generic[R_co]):
     """One or more task calls that have not been submitted yet.
 
     Create a workflow with ``task.task(...)``, extend it with ``then``, and start it with ``submit``. Awaiting a
@@ -78,6 +79,8 @@ class Workflow(Generic[R_co]):
         assert handle.result(timeout=60) == 8
         ```
     """
+
+    _attribute_hints = WORKFLOW_HINTS
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
@@ -128,7 +131,8 @@ class Workflow(Generic[R_co]):
         if isinstance(step, Workflow):
             if args or kwargs or result_to is not None:
                 raise InvalidRequest(
-                    "then() got a call that is complete, and arguments for it: give the task and its arguments"
+                    "then() cannot add arguments to a call that is already prepared. Pass either `then(task, ...)` "
+                    "or `then(task.task(...))`."
                 )
             if any(isinstance(node, Gathered) and not node.members for node in step.nodes):
                 raise InvalidRequest(EMPTY)
@@ -182,7 +186,9 @@ class Workflow(Generic[R_co]):
         at = self.last
         last = self.nodes[at]
         if isinstance(last, Gathered):
-            raise InvalidRequest("a group has no options: give them to its members")
+            raise InvalidRequest(
+                "cannot set options on a group. Set them on its members with `task.options(...).task(...)`."
+            )
         return Workflow(
             (*self.nodes[:at], attrs.evolve(last, task=last.task.options(**changes)), *self.nodes[at + 1 :])
         )
@@ -306,7 +312,9 @@ class Workflow(Generic[R_co]):
         for node in self.nodes:
             if isinstance(node, Node):
                 return node.task.app
-        raise InvalidRequest("a group without calls can only be submitted with a step that follows it: then(...)")
+        raise InvalidRequest(
+            "cannot submit an empty group. Add at least one call to it, or add a task after it with `.then(...)`."
+        )
 
     # ---- inside --------------------------------------------------------------------------------------
 
@@ -434,9 +442,7 @@ def spread(before: Nodes, calls: Iterable[Workflow[T]], name: str, failed: Faile
     types: list[Any] = []
     for call in calls:
         if not isinstance(call, Workflow):
-            raise InvalidRequest.of(
-                "a member of the group", call, "must be a call that is not submitted: task.task(...)"
-            )
+            raise InvalidRequest.of("a member of the group", call, "must be a call prepared with `task.task(...)`")
         by, last = len(nodes) - since, call.last
         for number, node in enumerate(call.nodes[since:], since):
             if number == last:
@@ -467,5 +473,9 @@ def _task_of(step: Any, where: str) -> BoundTask[..., Any]:
     from tq.app.task import BoundTask
 
     if not isinstance(step, BoundTask):
-        raise InvalidRequest.of("step", step, f"must be a task in {where}: a function with @app.task, not yet called")
+        raise InvalidRequest.of(
+            "step",
+            step,
+            f"must be a task. Pass {where} a function that is decorated with `@app.task`, without calling it",
+        )
     return step

@@ -110,15 +110,15 @@ class AsyncShell(AsyncRunner):
 
     def _enter(self) -> None:
         if not self._is_kept and not self._is_closed:
-            raise InvalidState("this client is not open: use it inside `async with AsyncClient(...) as client:`")
+            raise InvalidState("this client is not open. Use it inside `async with AsyncClient(...) as client:`.")
         self._check_home()
 
     def _check_home(self) -> None:
         """An event loop does not hear what is done from elsewhere, and two threads would have the core at once."""
         if self._is_kept and threading.get_ident() != self._home:
             raise InvalidState(
-                "this client belongs to the event loop in which it was opened: open an AsyncClient in each process "
-                "and each event loop, or use one Client for all threads"
+                "this client belongs to the event loop that opened it. Open a separate AsyncClient in each process "
+                "and event loop, or share one Client between threads."
             )
 
     def _after_start(self) -> None:
@@ -218,7 +218,7 @@ class AsyncShell(AsyncRunner):
             with anyio.fail_after(within_ms / 1000):
                 way = await self._open(address)
         except TimeoutError:
-            self._core.connect_failed(f"no connection within {within_ms} ms")
+            self._core.connect_failed(f"the connection attempt timed out after {within_ms} ms")
         except OSError as error:
             self._core.connect_failed(reason(error))
         except TqError as error:

@@ -230,13 +230,15 @@ class Shell(Runner):
         """Whether there is, or can be, somebody who answers."""
         if self._is_forked:
             raise InvalidState(
-                "this client was opened before a fork, and its connection belongs to the parent process: create a "
-                "new Client in the child process"
+                "this client was opened before a fork, so its connection belongs to the parent process. Create a new "
+                "Client in the child process."
             )
         if self._is_closing:
             raise closed(call)
         if sys.is_finalizing():
-            raise BrokerUnavailable("the interpreter is shutting down: nothing was sent", detail={"sent": False})
+            raise BrokerUnavailable(
+                "the request was not sent because the interpreter is shutting down", detail={"sent": False}
+            )
 
     def _run_aside(self, verb: Verb[T]) -> T:
         aside = self._aside
@@ -264,7 +266,10 @@ class Shell(Runner):
         try:
             _thread.start_new_thread(self._loop, ())
         except RuntimeError as error:
-            raise BrokerUnavailable(f"this process cannot start a thread: {error}", detail={"sent": False}) from error
+            raise BrokerUnavailable(
+                f"the request was not sent because the client cannot start its I/O thread: {error}",
+                detail={"sent": False},
+            ) from error
         self._has_begun = True
 
     def _loop(self) -> None:

@@ -145,7 +145,9 @@ class KeyVerbs(Asking):
         """
         chosen = passwords.parse(key) if isinstance(key, str) else None
         if chosen is not None and chosen.name != name:
-            raise InvalidRequest("the key must begin with its name", detail={"field": "key"})
+            raise InvalidRequest(
+                f"a key with a chosen secret must begin with its name, as in {name}:SECRET", detail={"field": "key"}
+            )
         made = api_keys.new(self.random) if key is None or chosen is not None else api_keys.parse(key)
         asked = {
             "id": made.id,
@@ -181,7 +183,10 @@ class KeyVerbs(Asking):
         """
         reply = yield from self.ask(m.LogIn, m.LogInReply, timeout)
         if reply.login is None:
-            raise InvalidRequest("this client has shown no key: a login takes the place of one")
+            raise InvalidRequest(
+                "cannot log in because this client did not authenticate with an API key. Pass `api_key=`, or set "
+                "TQ_API_KEY."
+            )
         return reply.login
 
     def list_keys(self, *, timeout: float | None = None) -> Verb[list[KeyInfo]]:
@@ -214,10 +219,8 @@ class KeyVerbs(Asking):
         except NotFound as error:
             if id == key:
                 raise
-            hint = (
-                "if it stands in auth.admin_key_file of a node, replace it there (tq keys new), within a minute it ends"
-            )
-            raise NotFound(f"{error.message}: {hint}", detail=error.detail) from None
+            hint = "If the key is in a node's `auth.admin_key_file`, replace it there with one from `tq keys new`. The old key stops working within a minute."
+            raise NotFound(f"{error.message.removesuffix('.')}. {hint}", detail=error.detail) from None
 
     def rotate_key(
         self, key: str, *, keep: float = KEEP_DEFAULT, secret: str | None = None, timeout: float | None = None
@@ -303,8 +306,8 @@ def living(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
         if one.ended_at is None and key in (one.id, one.name):
             return one
         if key == one.id:
-            raise InvalidState(f"key {one.id} has ended: make a new one")
-    raise NotFound(f"there is no key {key[: limits.NAME_CHARS_MAX]!r}")
+            raise InvalidState(f"API key {one.id} has expired or was revoked. Create a new one with `tq keys create`.")
+    raise NotFound(f"there is no API key {key[: limits.NAME_CHARS_MAX]!r}. Run `tq keys` to see the keys.")
 
 
 def _secret(key: ApiKey) -> list[object]:
@@ -315,7 +318,7 @@ def _permissions(role: str | Iterable[str]) -> list[str]:
     if not isinstance(role, str):
         return list(texts("role", role))
     if role not in ROLES:
-        raise InvalidRequest.of("role", role, f"must be {', '.join(ROLES)}, or a list of permissions")
+        raise InvalidRequest.of("role", role, f"must be one of {', '.join(ROLES)}, or a list of permissions")
     return names_of(ROLES[role])
 
 

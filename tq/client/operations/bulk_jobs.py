@@ -195,7 +195,7 @@ class JobVerbs(Asking):
         raw = to_bytes("id", id)
         reply = yield from self.ask(lambda rid: m.Jobs(rid, raw, None, self.seen()), m.JobsReply, timeout)
         if not reply.jobs:
-            raise NotFound(f"there is no job {to_text(raw)}")
+            raise NotFound(f"there is no bulk operation {to_text(raw)}. Run `tq jobs` to see the recent ones.")
         return decode.job(reply.jobs[0])
 
     def stop_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
@@ -233,7 +233,10 @@ class JobVerbs(Asking):
         asked, most = filter_of(self.clock, filter), _most(limit)
         if filter and not asked:  # a variable that was not set must not mean every task
             names = ", ".join(f"{name}=None" for name in filter)
-            raise InvalidRequest(f"{verb}_where({names}) has no filter: to mean every task, leave the names out")
+            raise InvalidRequest(
+                f"{verb}_where({names}) would {verb} every task, because all of its filters are None. If you intend "
+                f"that, call `{verb}_where()` without filters."
+            )
         as_of_ms = None if as_of is None else absolute_ms("as_of", as_of)
         operation = self.new_id()
         end_ms = None if timeout is None else self.deadline_ms(timeout)
@@ -263,7 +266,8 @@ class JobVerbs(Asking):
                 return job
             if end_ms is not None and self.clock.monotonic_ms() + pause_ms >= end_ms:
                 raise WaitTimeout(
-                    f"{job.verb} has changed {job.done} tasks so far; it continues",
+                    f"timed out waiting for the bulk {job.verb}, which has changed {job.done} tasks so far. It "
+                    f"continues in the background as job {job.operation}.",
                     detail={"done": job.done, "job": job.operation},
                 )
             yield Pause(pause_ms)

@@ -55,8 +55,8 @@ class GroupSpec:
             to_bytes("groups.id", self.id),
             None if self.name is None else text("groups.name", self.name),
             None if self.open_for is None else duration_ms("groups.open_for", self.open_for),
-            [to_bytes("groups.members", id) for id in items("groups.members", self.members, "a list of ids")],
-            [to_bytes("groups.steps", id) for id in items("groups.steps", self.steps, "a list of ids")],
+            [to_bytes("groups.members", id) for id in items("groups.members", self.members, "a list of IDs")],
+            [to_bytes("groups.steps", id) for id in items("groups.steps", self.steps, "a list of IDs")],
         ]
 
 
@@ -80,18 +80,20 @@ class GroupInfo:
     Attributes:
         id: The group ID.
         name: The group's human-readable name.
-        state: ``running``, ``completed``, ``cancelled`` or ``dead``.
-        reason: Why the group is dead: ``members`` if some members did not complete, or ``abandoned`` if it was left
-            open.
-        total: How many members have been added, excluding intermediate steps.
+        state: ``running``, ``completed``, ``cancelled``, or ``dead`` if the group failed.
+        reason: Why the state is ``dead``: ``members`` if some members did not complete, or ``abandoned`` if the group
+            was left open for more members (``GroupSpec.open_for``) and none were added in time.
+        total: How many members (tasks or nested groups) the group has. A chain of tasks counts as one member.
         failed: How many members finished unsuccessfully.
-        members: The number of members in each state. ``unneeded`` counts skipped members that are not failures.
+        members: The number of members in each state, by state name. The extra key ``unneeded`` counts members that were
+            skipped without anything failing, such as an error handler for a task that succeeded.
         is_open: Whether members can still be added.
-        group: The ID of the enclosing group, or None.
+        group: The ID of the group that this group is a member of, or None.
         queues: The queues of the group's tasks.
         created_at: When the group was created, as a Unix timestamp.
         ended_at: When the group finished, as a Unix timestamp, or None.
-        index: The log index at which the data was read.
+        index: The position in the cluster's replicated log at which the data was read. Pass it as ``min_index`` to
+            another client to read data that is at least as recent.
     """
 
     id: str
@@ -162,10 +164,12 @@ class GroupVerbs(Submits):
             check_spec("specs", task)
         wanted = items("groups", groups, "a list of GroupSpec")
         if not wanted or not all(isinstance(group, GroupSpec) for group in wanted):
-            raise InvalidRequest.of("groups", groups, "must be a list of GroupSpec, not an empty one")
+            raise InvalidRequest.of("groups", groups, "must be a non-empty list of GroupSpec")
         if len(tasks) > limits.BATCH_TASKS_MAX:
             raise InvalidRequest.of(
-                "specs", len(tasks), f"at most {limits.BATCH_TASKS_MAX} tasks can be submitted with groups at once"
+                "specs",
+                len(tasks),
+                f"one call can submit at most {limits.BATCH_TASKS_MAX} tasks. Split the group over several calls",
             )
         rows = [group.row() for group in wanted]
         adder = None if by is None else list(id_and_fence(by))
@@ -209,7 +213,7 @@ class GroupVerbs(Submits):
         raw = to_bytes("id", id)
         reply = yield from self.ask(lambda rid: m.GetTask(rid, raw, 0, self.seen(min_index)), m.GetReply, timeout)
         if "members" not in reply.task:
-            raise InvalidRequest.of("id", to_text(raw), "is a task, not a group")
+            raise InvalidRequest.of("id", to_text(raw), "must be the ID of a group, but belongs to a task")
         return GroupInfo.of(reply.task, reply.index)
 
     def group_members(

@@ -16,8 +16,8 @@ from tq.protocol import messages as m
 
 CHANGES: Final = ("set", "remove", "keep", "count")
 WORDS: Final = "a list of (topic, key, data)"
-TOPICS: Final = "a list of (topic, key), the key None for all"
-NOTES: Final = 'a list of (what, key, body, seconds), what being "set", "remove", "keep" or "count"'
+TOPICS: Final = "a list of (topic, key), where a key of None matches all keys"
+NOTES: Final = 'a list of (operation, key, body, seconds), where operation is "set", "remove", "keep" or "count"'
 
 
 class NoteVerbs(Asking):
@@ -109,7 +109,7 @@ class NoteVerbs(Asking):
             rows.append([_change(what), text("key", key), _body(what, body), duration_ms("seconds", seconds)])
             ranks.append(whole("rank", rank[0]) if rank else None)
             if rank and what != "set":
-                raise InvalidRequest.of("rank", rank[0], "is for what is set")
+                raise InvalidRequest.of("rank", rank[0], 'is allowed only for the "set" operation')
         if any(rank is not None for rank in ranks):
             try:
                 reply = yield from self.ask(lambda rid: m.ChangeNotes(rid, rows, ranks), m.ChangeNotesReply, timeout)
@@ -156,7 +156,7 @@ def _rows(field: str, value: Any, size: int, what: str, size_max: int = 0) -> li
 
 def _change(what: Any) -> int:
     if not isinstance(what, str) or what not in CHANGES:
-        raise InvalidRequest.of("what", what, f"must be {', '.join(CHANGES)}")
+        raise InvalidRequest.of("what", what, f"the operation must be one of {', '.join(CHANGES)}")
     return CHANGES.index(what)
 
 

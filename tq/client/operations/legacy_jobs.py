@@ -37,7 +37,7 @@ def request(operation: bytes, verb: str, asked: Asked, most: int | None, delay_m
 
 def job_of(reply: Any) -> Job:
     if not isinstance(reply, m.BulkReply) or reply.job is None:
-        raise ProtocolError("the broker sent an incomplete answer: the status of the job is missing")
+        raise ProtocolError("the broker's response is missing the status of the bulk operation")
     return Job.of(reply.job)
 
 
@@ -67,7 +67,8 @@ def cancel(
             progress(job)
         if not job.finished and end_ms is not None and asking.clock.monotonic_ms() >= end_ms:
             raise WaitTimeout(
-                f"{job.done} tasks were cancelled so far, and the others were not", detail={"done": job.done}
+                f"the bulk cancellation timed out after cancelling {job.done} tasks. Repeat it to cancel the rest.",
+                detail={"done": job.done},
             )
     return job
 

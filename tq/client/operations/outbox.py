@@ -252,7 +252,7 @@ def memory_window_ms(verbs: Submits, timeout: float) -> Verb[int]:
     """Ask a broker for the minimum time for which it deduplicates task IDs."""
     yield from verbs.ask(m.WhoAmI, m.WhoAmIReply, timeout)
     hello = verbs.core.hello
-    assert hello is not None, "a broker has answered"
+    assert hello is not None, "a response implies a completed handshake"
     return hello.memory_window_ms
 
 

@@ -72,6 +72,6 @@ class PromiseVerbs(Asking):
         elif promise.id is not None:
             named = encode(promise, to_bytes("promise.id", promise.id))
         else:
-            raise InvalidRequest.of("promise.id", None, "must be given: the answer is for who names the same")
+            raise InvalidRequest.of("promise.id", None, "must be set, because waiting tasks find the promise by its ID")
         reply = yield from self.ask(lambda rid: m.Settle(rid, named, answer), m.SettleReply, timeout)
         return bool(reply.outcome == SettleOutcome.APPLIED)

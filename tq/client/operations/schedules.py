@@ -353,7 +353,7 @@ class CronVerbs(Asking):
 
 
 def _missing(name: str) -> NotFound:
-    return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}")
+    return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}. Run `tq cron list` to see the schedules.")
 
 
 # ---- to and from the wire ------------------------------------------------------------------------------
@@ -374,7 +374,9 @@ def plan_of(spec: CronSpec) -> dict[str, Any]:
         raise InvalidRequest.of("task", task, "must be a TaskSpec")
     for field in NOT_IN_TASK:
         if getattr(task, field) is not getattr(_PLAIN, field):
-            raise InvalidRequest.of(field, getattr(task, field), "does not fit a task that runs again and again")
+            raise InvalidRequest.of(
+                field, getattr(task, field), "cannot be set for a periodic task, because it applies to a single run"
+            )
     raw = encode(task, NO_ID)
     zone = str(spec.tz) if isinstance(spec.tz, datetime.tzinfo) else text("tz", spec.tz)
     when = {field.wire: on_wire(field, getattr(spec, field.name)) for field in SCHEDULE}
@@ -395,7 +397,11 @@ def without_sense(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | N
     if fault is not None:
         return InvalidRequest.of("expression", spec.expression, fault)
     if spec.misfire == "skip" and plan["grace_ms"] == 0:
-        return InvalidRequest.of("grace", spec.grace, 'leaves out each run with misfire="skip": none is so punctual')
+        return InvalidRequest.of(
+            "grace",
+            spec.grace,
+            'must be more than 0 when the misfire policy is "skip", or every run would count as missed',
+        )
     odd = without_effect(spec.task)
     return None if odd is None else InvalidRequest(f"{odd[0]} {odd[1]}", detail={"field": odd[0]})
 

@@ -41,7 +41,7 @@ from tq.protocol import messages as m
 from tq.protocol import outcomes
 from tq.protocol.outcomes import CONTENT_TYPE, Item, check_checkpoint, fits_content_type, fitting, size_of
 
-TASKS: Final = "a list of tasks returned by claim, or of (id, fence)"
+TASKS: Final = "a list of tasks returned by `claim()`, or of (id, fence) tuples"
 
 Held = Grant | tuple[Any, int]
 """A task to report on: its grant, or (id, fence)."""
@@ -590,15 +590,16 @@ def id_and_fence(task: Held) -> tuple[bytes, int]:
         return task.spec.id, task.fence
     if isinstance(task, tuple) and len(task) == 2:
         return to_bytes("task", task[0]), whole("fence", task[1])
-    raise InvalidRequest.of("task", task, "must be a task returned by claim, or (id, fence)")
+    raise InvalidRequest.of("task", task, "must be a task returned by `claim()`, or an (id, fence) tuple")
 
 
 def _said(item: Item, answer: Any) -> Said:
     if answer == 1:
         return "already"
     state = state_name(answer[1])
-    now = "unknown here" if state is None else f"{state} now"
+    now = "no longer exists" if state is None else f"is now {state}"
     return StaleFence(
-        f"task {to_text(item[0])} is {now}: fence {item[1]} is no longer current, the outcome was discarded",
+        f"the report for task {to_text(item[0])} was discarded because fencing token {item[1]} is stale. The task "
+        f"{now}.",
         detail={"id": to_text(item[0]), "fence": item[1], "state": state},
     )

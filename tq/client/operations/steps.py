@@ -95,7 +95,7 @@ class StepVerbs(Asking):
         raw = to_bytes("id", id)
         place = b"" if cursor is None else as_bytes("cursor", cursor)
         if len(place) > CURSOR_BYTES_MAX:
-            raise InvalidRequest.of("cursor", cursor, "must be that of the part before")
+            raise InvalidRequest.of("cursor", cursor, "must be the `cursor` of the previous page")
         reply = yield from self._rows(raw, place, min_index, timeout)
         steps = [step for time_ms, row in reply.rows or () if (step := info_of(time_ms, row)) is not None]
         return StepPage(joined(steps), reply.cursor, reply.index)

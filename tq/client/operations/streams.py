@@ -85,7 +85,7 @@ def next_page(verbs: Verbs, id: TaskId, after: StreamPage | None, timeout: float
     elif isinstance(after, StreamPage):
         ear = after.ear
     else:
-        raise InvalidRequest.of("after", after, "must be what the call before has returned")
+        raise InvalidRequest.of("after", after, "must be the page that the previous call returned")
     if ear.ends_within is not None:
         try:
             end = (yield from verbs.wait(raw, ear.ends_within)).state

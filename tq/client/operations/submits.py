@@ -12,6 +12,7 @@ from tq.client.effects import Ask, Await, Begin, Verb, bind, expect
 from tq.client.ids import to_bytes
 from tq.client.middleware import Chain
 from tq.client.models import Submitted
+from tq.client.name_hints import SUBMIT_HINTS, check_names
 from tq.client.operations.base import Asking
 from tq.client.specs import TaskFields, TaskSpec, encode
 from tq.client.validation import items
@@ -68,7 +69,12 @@ class Submits(Asking):
             print(task.id, task.outcome)
             ```
         """
-        return self.submit_spec(TaskSpec(type, payload, **fields), timeout=request_timeout)
+        try:
+            spec = TaskSpec(type, payload, **fields)
+        except TypeError:  # Checking the names only after a failure keeps the common path fast.
+            check_names("submit()", fields, TaskFields.__annotations__, SUBMIT_HINTS)
+            raise
+        return self.submit_spec(spec, timeout=request_timeout)
 
     def submit_spec(self, spec: TaskSpec, *, timeout: float | None = None) -> Verb[Submitted]:
         """Submit one task described by a ``TaskSpec``. The result and exceptions are the same as for ``submit``.
@@ -176,10 +182,15 @@ class Submits(Asking):
         self, ids: list[bytes], raws: list[bytes], wrong: dict[int, Submitted], timeout: float | None
     ) -> Verb[list[Submitted]]:
         if len(ids) > limits.BATCH_TASKS_MAX:
-            raise InvalidRequest.of("specs", len(ids), f"an atomic batch has at most {limits.BATCH_TASKS_MAX} tasks")
+            raise InvalidRequest.of(
+                "specs", len(ids), f"an atomic batch can hold at most {limits.BATCH_TASKS_MAX} tasks"
+            )
         size = sum(map(len, raws))
         if size > limits.BATCH_BYTES_MAX:
-            raise PayloadTooLarge(f"an atomic batch has at most {limits.BATCH_BYTES_MAX} bytes, this one has {size}")
+            raise PayloadTooLarge(
+                f"the atomic batch is {size:,} bytes, but the limit is {limits.BATCH_BYTES_MAX:,}. Split the batch, "
+                "or submit it without `atomic=True`."
+            )
         if wrong:
             return [wrong.get(position) or not_done(key) for position, key in enumerate(ids)]
         reply = yield Ask(lambda rid: m.SubmitTask(rid, raws, True), self.deadline_ms(timeout))
@@ -217,7 +228,7 @@ class Submits(Asking):
 def submitted(reply: Any, ids: list[bytes]) -> list[Submitted]:
     items = expect(reply, m.SubmitReply).items
     if len(items) != len(ids):
-        raise ProtocolError(f"{len(ids)} tasks were submitted, {len(items)} answered")
+        raise ProtocolError(f"the broker's response has {len(items)} outcomes for {len(ids)} submitted tasks")
     if not any(items):  # all are new and pending: the common case
         return [Submitted(key) for key in ids]
     return [Submitted.of(item, key) for item, key in zip(items, ids, strict=True)]
@@ -228,7 +239,9 @@ def raise_refused(items: list[Submitted]) -> None:
         first = items[to_blame(items)]
         why = "" if first.error is None else f": {first.error.message}"
         raise BatchRefused(
-            f"the batch was refused, and none of its tasks was submitted; {first.id} {first.outcome}{why}", items=items
+            f"the batch was rejected, so none of its tasks was submitted. Item {first.id} has the outcome "
+            f"{first.outcome!r}{why}",
+            items=items,
         )
 
 
@@ -245,7 +258,7 @@ def to_blame(items: Sequence[Submitted]) -> int:
 
 def check_spec(field: str, spec: object) -> None:
     if not isinstance(spec, TaskSpec):
-        raise InvalidRequest.of(field, spec, 'must be a TaskSpec, for example TaskSpec("echo", b"hello")')
+        raise InvalidRequest.of(field, spec, 'must be a TaskSpec, for example `TaskSpec("echo", b"hello")`')
 
 
 def _too_large(spec: TaskSpec) -> PayloadTooLarge:
@@ -253,7 +266,9 @@ def _too_large(spec: TaskSpec) -> PayloadTooLarge:
 
 
 def not_done(id: bytes) -> Submitted:
-    return Submitted(id, "not_done", None, NotDone("another item of the batch was refused"))
+    return Submitted(
+        id, "not_done", None, NotDone("this item was not submitted because another item in the batch was rejected")
+    )
 
 
 def _batches(raws: list[bytes]) -> Generator[list[int], None, None]:

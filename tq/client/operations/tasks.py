@@ -176,7 +176,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 reply = expect((yield Ask(make, deadline_ms)), m.WaitReply)
             except BrokerUnavailable as error:
                 if end_ms is not None and self.clock.monotonic_ms() >= end_ms and self.core.is_on_its_way:
-                    raise WaitTimeout(f"task {to_text(raw)} has not ended within {timeout:g} s; it goes on") from error
+                    raise WaitTimeout(
+                        f"timed out after {timeout:g} s waiting for task {to_text(raw)}. The task was not cancelled."
+                    ) from error
                 raise
             info = decode.task_info(reply.task, reply.index)
             if info.replaced_by is not None:  # who waits for a task waits for the one that took its place
@@ -189,7 +191,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 looks = False
             if end_ms is not None and self.clock.monotonic_ms() >= end_ms:
                 raise WaitTimeout(
-                    f"task {info.id} has not ended within {timeout:g} s: it is {info.state} and goes on",
+                    f"timed out after {timeout:g} s waiting for task {info.id}, which is still {info.state}. The task "
+                    "was not cancelled.",
                     detail={"state": info.state},
                 )
 
@@ -219,7 +222,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         error = changes[0].error
         if isinstance(error, NotFound) and not error.detail.get("purged"):
             raise NotFound(
-                f"{error.message}. Nothing was cancelled: if the task is still in an outbox, it will run unless you "
+                f"{error.message.removesuffix('.')}. Nothing was cancelled: if the task is still in an outbox, it "
+                "will run unless you "
                 "cancel it again after the relay has delivered it",
                 detail=error.detail,
             )
@@ -331,7 +335,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             reply = yield Ask(bind((operation, part), lambda rid, args: request(rid, *args)), self.deadline_ms(timeout))
             items = expect_bulk(reply).items
             if items is None:
-                raise ProtocolError("a change by ids was answered as a job")
+                raise ProtocolError(
+                    "the broker's response to a retry or purge by ID is missing the outcome of each task"
+                )
             found.extend(Changed.of(key, item) for key, item in zip(part, items, strict=True))
         return found
 
@@ -489,7 +495,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         name = text("worker", worker)
         reply = yield from self.ask(lambda rid: m.DrainWorker(rid, name), m.DrainWorkerReply, timeout)
         if not reply.sessions:
-            raise NotFound(f"no worker {name} is connected")
+            raise NotFound(f"no worker {name} is connected. Run `tq workers` to see the connected workers.")
         return [to_text(session) for session in reply.sessions]
 
     def stats(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
@@ -567,7 +573,10 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 return str(leader)
             if self.clock.monotonic_ms() >= end_ms:
                 named = reply.answer["to"] or "the other node"
-                raise BrokerUnavailable(f"{named} did not take over within {TRANSFER_MS} ms; see tq cluster-status")
+                raise BrokerUnavailable(
+                    f"the leadership transfer failed: {named} did not become the leader within {TRANSFER_MS / 1000:g} "
+                    "s. Run `tq cluster-status` to check the nodes."
+                )
             yield Pause(TRANSFER_POLL_MS)
 
     def replace_node(
@@ -710,7 +719,7 @@ class Pages:
 def expect_bulk(reply: Any) -> Any:
     """Check that ``reply`` is a response to RETRY or PURGE, which has either ``items`` or ``job``."""
     if not hasattr(reply, "job"):
-        raise ProtocolError(f"the broker sent an unexpected answer ({type(reply).__name__}) to a retry or purge")
+        raise ProtocolError(f"the broker sent an unexpected response ({type(reply).__name__}) to a retry or purge")
     return reply
 
 
@@ -727,7 +736,7 @@ def _limit(limit: int | None, least: int = 1) -> int | None:
 
 
 def _raw_ids(ids: Sequence[TaskId]) -> list[bytes]:
-    return [to_bytes("id", key) for key in items("ids", ids, "a list of ids")]
+    return [to_bytes("id", key) for key in items("ids", ids, "a list of IDs")]
 
 
 def _parts(raws: list[bytes]) -> list[list[bytes]]:

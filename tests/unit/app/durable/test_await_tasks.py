@@ -517,7 +517,7 @@ async def waits_within() -> None:
 
 @app.task
 async def wrong() -> None:
-    with pytest.raises(InvalidState, match="within a step"):
+    with pytest.raises(InvalidState, match="inside a step"):
         await waits_within()
 
 

@@ -421,7 +421,7 @@ def test_a_result_that_cannot_be_remembered_ends_the_task(loop: Loop) -> None:
     outcome, body = Runs(sell, loop=loop).run()
     assert outcome == FAIL
     assert body[1]  # for good
-    assert "step a_set ran, but the result" in body[0][1]
+    assert "step a_set returned an invalid result" in body[0][1]
 
 
 # ---- errors --------------------------------------------------------------------------------------------

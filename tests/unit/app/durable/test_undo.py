@@ -184,9 +184,9 @@ async def whole() -> None:
 
 @app.task
 async def wrong() -> None:
-    with pytest.raises(InvalidState, match="part of another step"):
+    with pytest.raises(InvalidState, match="inside another step"):
         await whole()
-    with pytest.raises(InvalidState, match="for the task that undoes it"):
+    with pytest.raises(InvalidState, match="`undo` task"):
         charge.result()
 
 
@@ -249,13 +249,13 @@ def test_tasks_that_a_function_awaited_are_undone_last_first(broker: MemoryBroke
 
 
 def test_an_undo_needs_the_arguments_of_its_task(broker: MemoryBroker) -> None:
-    with pytest.raises(InvalidRequest, match="one call after the other"):
+    with pytest.raises(InvalidRequest, match="submit_many"):
         book.options(undo=unbook).submit_many([("ritz",)])
 
 
 @step
 async def books() -> None:
-    with pytest.raises(InvalidState, match="cannot be submitted by a step"):
+    with pytest.raises(InvalidState, match="inside a step"):
         await book.options(undo=unbook).asubmit("ritz")
     done.append("refused")
 

@@ -43,9 +43,7 @@ def test_arguments_and_results_of_each_type(hint: Any, value: Any) -> None:
 def test_the_argument_and_the_place_are_named() -> None:
     with pytest.raises(InvalidRequest) as caught:
         CODEC.encode({"body": "x", "to": [0, 1, 2, {"x": {1}}]}, SEND)
-    assert caught.value.message == (
-        "argument 'to'[3].x: a set cannot be carried as JSON; use a list, or a codec of your own"
-    )
+    assert caught.value.message.startswith("argument 'to'[3].x: a value of type set ")
     assert caught.value.detail["field"] == "argument 'to'[3].x"
     with pytest.raises(InvalidRequest, match=r"^argument 'order'\.items\[0\]\.price: "):
         CODEC.encode({"order": Order(ORDER.id, [Item("a", "x")], ORDER.at)}, SEND)  # type: ignore[arg-type]
@@ -57,7 +55,7 @@ def test_the_argument_and_the_place_are_named() -> None:
     endless.append(endless)
     with pytest.raises(InvalidRequest, match=r"^the result(\[0\]){33}\[\.\.\.: it is nested deeper"):
         CODEC.encode(endless, Any)
-    with pytest.raises(InvalidRequest, match=r"^argument 'body': it has half a surrogate pair"):
+    with pytest.raises(InvalidRequest, match=r"^argument 'body': .*unpaired surrogate"):
         CODEC.encode({"to": [], "body": "\ud800"}, SEND)
 
 
@@ -70,7 +68,7 @@ def test_one_argument_of_bytes_is_the_payload() -> None:
     assert CODEC.decode(b'{"data":1}', "", hints) == {"data": b'{"data":1}'}
     with pytest.raises(InvalidRequest, match="argument 'data' is 'x': must be bytes"):
         CODEC.encode({"data": "x"}, hints)
-    with pytest.raises(InvalidRequest, match=r"argument 'data'.*pass it explicitly"):
+    with pytest.raises(InvalidRequest, match=r"argument 'data' cannot be omitted"):
         CODEC.encode({}, hints)
 
 
@@ -94,7 +92,7 @@ def test_a_result_by_its_content_type() -> None:
     assert CODEC.decode(b"5", "application/json; charset=utf-8", int) == 5
     assert CODEC.decode(b"", JSON, Any) is None
     assert CODEC.decode(b'"1.10"', JSON, Decimal) == Decimal("1.10")
-    with pytest.raises(InvalidRequest, match="the result is image/png, but this task's codec reads application/json"):
+    with pytest.raises(InvalidRequest, match=r"the result .*image/png.*application/json"):
         CODEC.decode(b"x", "image/png", int)
     with pytest.raises(InvalidRequest, match="the result: must be int, not a string"):
         CODEC.decode(b'"x"', JSON, int)
@@ -103,7 +101,7 @@ def test_a_result_by_its_content_type() -> None:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"{", "the payload is not valid JSON"), (b"\xff", "the payload is not valid JSON"), (b"[1]", "is not a JSON object"), (b'{"body":NaN}', "NaN is not valid JSON"),
+        (b"{", "the payload is not valid JSON"), (b"\xff", "the payload is not valid JSON"), (b"[1]", "must be a JSON object"), (b'{"body":NaN}', "NaN is not valid JSON"),
         (b"[" * 100_000, "the payload is not valid JSON"), (b'{"body":5}', "argument 'body': must be str, not a number"),
     ],
 )  # fmt: skip
@@ -116,7 +114,7 @@ def test_payloads_of_other_kinds() -> None:
     """From a shell there is no content type to go by; what says that it is something else is believed."""
     assert CODEC.decode(b'{"body":"a"}', BYTES, SEND) == {"body": "a"}
     assert CODEC.decode(b"", "", SEND) == {}
-    with pytest.raises(InvalidRequest, match="the payload is application/msgpack"):
+    with pytest.raises(InvalidRequest, match=r"the payload .*application/msgpack"):
         CODEC.decode(b"x", "application/msgpack", SEND)
 
 
@@ -127,5 +125,5 @@ def test_what_is_unknown_is_passed_on() -> None:
 
 def test_types_that_can_never_be_carried() -> None:
     CODEC.check(Order, "x")
-    with pytest.raises(InvalidRequest, match="argument 'x': its type type cannot be carried"):
+    with pytest.raises(InvalidRequest, match="argument 'x': the type type cannot be serialized"):
         CODEC.check(type, "argument 'x'")

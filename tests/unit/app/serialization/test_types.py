@@ -328,10 +328,10 @@ def test_a_moment_of_a_clock_change(day: dt.date, fold: int) -> None:
 
 
 REFUSED: list[tuple[Any, str]] = [
-    (type[int], "send the name of the function instead"), (Callable[[], int], "send the name of the function instead"), (Iterator[int], "declare it as list"),
-    (collections.defaultdict[str, int], "declare it as dict"), (dt.tzinfo, "send its name as str"), (App, "send an id and load the rest in the task"),
-    (list[App], "App cannot be carried"), (Unkept, "does not store its InitVar 'factor'"), (Page[App], r"\.rows: its type App"), (Other | App, "its type App"),
-    (enum.Enum, r"declare the possible classes, as in A \| B"), (pydantic.BaseModel, "the possible classes"), (Shape, "the possible classes"),
+    (type[int], "function's name"), (Callable[[], int], "function's name"), (Iterator[int], "`list`"),
+    (collections.defaultdict[str, int], "`dict`"), (dt.tzinfo, "`str`"), (App, "send an ID"),
+    (list[App], "App cannot be serialized"), (Unkept, "does not store its InitVar 'factor'"), (Page[App], r"\.rows: the type App"), (Other | App, "the type App"),
+    (enum.Enum, r"concrete classes.*A \| B"), (pydantic.BaseModel, "concrete classes"), (Shape, "concrete classes"),
 ]  # fmt: skip
 
 
@@ -353,7 +353,7 @@ def test_refused_where_it_is_declared(hint: Any, instead: str) -> None:
 def test_a_name_that_only_type_checkers_see() -> None:
     with pytest.raises(
         ConfigError,
-        match=r"argument 'b': its type Hidden cannot be found .* import it at run time, not only under TYPE_CHECKING",
+        match=r"argument 'b': the type Hidden cannot be found .*TYPE_CHECKING",
     ):
         App().task(shapes.hidden)
 
@@ -391,10 +391,10 @@ def test_a_class_in_a_function_that_names_itself() -> None:
 
 
 VALUES: list[tuple[Any, Any, str]] = [
-    (int, 10**5000, "its number is too long for JSON"), (list[int], [1, 10**5000], r"\[1\]: its number is too long"), (str, "\udce9", "half a surrogate pair"),
-    (Any, {"a": ["\udce9"]}, r"\.a\[0\]: it has half a surrogate pair"), (float, float("nan"), "JSON cannot represent nan"),
-    (dt.datetime, dt.datetime(2026, 1, 1), "has no time zone"), (dt.time, dt.time(9, tzinfo=BERLIN), "depends on the date; send a datetime"),
-    (Plain, More(1), "a More would arrive as a Plain"), (Blob, Blob(data=b"\xff"), "set ser_json_bytes and val_json_bytes to 'base64'"), (Path, Path(os.fsdecode(b"\xe9")), "half a surrogate pair"),
+    (int, 10**5000, "too many digits"), (list[int], [1, 10**5000], r"\[1\]: .*too many digits"), (str, "\udce9", "unpaired surrogate"),
+    (Any, {"a": ["\udce9"]}, r"\.a\[0\]: .*unpaired surrogate"), (float, float("nan"), "JSON cannot represent nan"),
+    (dt.datetime, dt.datetime(2026, 1, 1), "has no time zone"), (dt.time, dt.time(9, tzinfo=BERLIN), "depends on the date"),
+    (Plain, More(1), "a More would be deserialized as a Plain"), (Blob, Blob(data=b"\xff"), "ser_json_bytes.*val_json_bytes"), (Path, Path(os.fsdecode(b"\xe9")), "unpaired surrogate"),
 ]  # fmt: skip
 
 
@@ -412,7 +412,7 @@ def test_a_value_that_cannot_be_carried(hint: Any, value: Any, why: str) -> None
     with pytest.raises(InvalidRequest, match=rf"^argument 'value'.*{why}"):
         Definition("task", takes, JsonCodec()).encode_call((1, value), {})
     returns.__annotations__ = {"return": hint}
-    with pytest.raises(BadResult, match=rf"the result.*{why}"):
+    with pytest.raises(BadResult, match=rf"invalid result.*{why}"):
         handler_of(Definition("task", returns, JsonCodec()))(b"", CONTEXT)
 
 

@@ -122,7 +122,7 @@ def test_what_it_returns_runs_in_its_turn(broker: MemoryBroker) -> None:
     first, second = in_turn.submit("ana", ["a", "b"]), in_turn.submit("ana", [])
     assert (first.result(), second.result()) == (2, 0)
     assert calls == ["ana"] * 4
-    with pytest.raises(TaskFailed, match=r"order key 'ana'.*leave that key out with .options\(order_key=None\)"):
+    with pytest.raises(TaskFailed, match=r"order key 'ana'.*\.options\(order_key=None\)"):
         in_turn.submit("ana", ["again", "b"]).result(timeout=100)
     assert calls == ["ana"] * 5
 

@@ -365,9 +365,9 @@ def test_inline() -> None:
 def test_what_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="at least one"):
         half.task(2).then(group([]))
-    with pytest.raises(InvalidRequest, match="without calls"):
+    with pytest.raises(InvalidRequest, match="empty group"):
         group([]).submit()
-    with pytest.raises(InvalidRequest, match="a call that is not submitted"):
+    with pytest.raises(InvalidRequest, match="must be a call prepared"):
         group([half])  # type: ignore[list-item]
     with pytest.raises(InvalidRequest, match="returns list"):
         group([half.task(2)]).then(half)  # type: ignore[call-overload]

@@ -242,7 +242,7 @@ def test_what_a_function_left_to_a_group_is_what_it_declares(broker: MemoryBroke
     assert distinct.submit("a,b,a").result() == {"a", "b"}
     first, second = tried.submit("a,").result()
     assert (first, type(second)) == ("a", RemoteError)
-    with pytest.raises(TaskFailed, match="returned a workflow with the result str, where Page is declared"):
+    with pytest.raises(TaskFailed, match=r"workflow's result is str, .* is Page"):
         wrong.submit("a").result()
 
 
@@ -268,7 +268,7 @@ def test_the_error_of_one_task_where_there_is_room_for_it(broker: MemoryBroker) 
     fits.result()
     assert [one.message for one in got] == ["empty"]
     with pytest.raises(
-        TaskFailed, match=r"argument 'values' is the result of task .*, which is dead: ValueError: empty"
+        TaskFailed, match=r"argument 'values' needs the result of task .*, which is dead: ValueError: empty"
     ):
         refused.result()
 
@@ -342,5 +342,5 @@ def test_an_error_that_nobody_declares_is_refused_with_advice(broker: MemoryBrok
         return group([word.task("")], failed="keep")
 
     broker.worker(app)
-    with pytest.raises(TaskFailed, match=r"as in list\[str \| RemoteError\]"):
+    with pytest.raises(TaskFailed, match=r"list\[str \| RemoteError\]"):
         untyped.submit().result()

@@ -212,15 +212,15 @@ def test_results_that_do_not_fit_into_the_grant(broker: MemoryBroker) -> None:
 def test_what_is_refused() -> None:
     with pytest.raises(InvalidRequest, match=r"fetch\(\) returns bytes, but argument 'a' of .*add\(\) is int"):
         fetch.task("a").then(add, 1)  # type: ignore[call-overload]
-    with pytest.raises(InvalidRequest, match="takes no argument for the result"):
+    with pytest.raises(InvalidRequest, match="no parameter left"):
         fetch.task("a").then(ping)  # type: ignore[call-overload]
     with pytest.raises(InvalidRequest, match="is missing argument 'b'"):
         add.task(1, 1).then(add)  # type: ignore[call-overload]
-    with pytest.raises(InvalidRequest, match="has no free argument 'c'"):
+    with pytest.raises(InvalidRequest, match="result_to='c'"):
         add.task(1, 1).then(add, 1, result_to="c")
     with pytest.raises(InvalidRequest, match="must be a task"):
         add.task(1, 1).then(len)  # type: ignore[call-overload]
-    with pytest.raises(InvalidRequest, match="a call that is complete"):
+    with pytest.raises(InvalidRequest, match="already prepared"):
         add.task(1, 1).then(ping.task(), 1)  # type: ignore[call-overload]
 
 

@@ -50,7 +50,7 @@ def test_all_live_tasks_of_a_filter_are_cancelled(client: Client) -> None:
 
 @pytest.mark.parametrize("verb", ["cancel_where", "purge_where", "retry_where"])
 def test_a_filter_that_was_not_set_does_not_mean_every_task(client: Client, verb: str) -> None:
-    with pytest.raises(InvalidRequest, match=rf"{verb}\(queue=None, type=None\) has no filter"):
+    with pytest.raises(InvalidRequest, match=rf"{verb}\(queue=None, type=None\) would"):
         getattr(client, verb)(queue=None, type=None)
     assert getattr(client, verb)(queue=None, type="nothing").done == 0
 
@@ -83,7 +83,7 @@ def test_a_job_goes_on_behind_a_time_out(monkeypatch: pytest.MonkeyPatch) -> Non
     with FakeBroker(MachineBroker()) as broker, Client(broker.address) as client:
         for _ in range(5):
             client.submit("echo")
-        with pytest.raises(WaitTimeout, match="it continues") as caught:
+        with pytest.raises(WaitTimeout, match="continues") as caught:
             client.cancel_where(timeout=59)
         (job,) = client.jobs()
         assert (job.operation, job.finished) == (caught.value.detail["job"], False)

@@ -106,7 +106,7 @@ def test_what_is_wrong_is_said(client: Client) -> None:
     with pytest.raises(BatchRefused, match="there is no group"):
         client.submit_groups([task], [GroupSpec(uuid4(), [task.id])])
     client.submit_spec(task)
-    with pytest.raises(InvalidRequest, match="is a task"):
+    with pytest.raises(InvalidRequest, match="belongs to a task"):
         client.group(task.id)  # type: ignore[arg-type]
 
 
