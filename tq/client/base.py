@@ -53,7 +53,7 @@ def dress(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
     """Copy the name, docstring and signature of ``verb`` to the ``method`` that runs it."""
     update_wrapper(method, verb)
     signature = inspect.signature(verb)
-    result = str(signature.return_annotation).removeprefix("Verb[").removesuffix("]")
+    result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
     method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
 
 
@@ -119,7 +119,8 @@ class ClientBase(Bound):
             ```
         """
         found = object.__new__(type(self))
-        vars(found).update(vars(self), _verbs=self._verbs.once(key))
+        vars(found).update(vars(self))
+        found._verbs = self._verbs.once(key)
         return found
 
     def new_ids(self, count: int) -> list[str]:

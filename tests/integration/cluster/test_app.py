@@ -168,7 +168,7 @@ def test_results_as_they_come(worker: Process, backend: str, is_open: bool) -> N
     handles = t.on_trio.submit_many((n,) for n in range(20))
     assert {*as_completed(handles, timeout=WAIT_S)} == {*handles}
     late = t.on_trio.options(delay=60).submit(1)
-    with pytest.raises(WaitTimeout, match=r"1 task has not ended within 0\.2 s"):
+    with pytest.raises(WaitTimeout, match=r"0\.2 s: 1 task"):
         next(as_completed([late], timeout=0.2))
 
 

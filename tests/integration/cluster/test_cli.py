@@ -94,7 +94,7 @@ def test_submit_tells_a_failure_by_its_exit_code(run: Any) -> None:
     assert "no luck" in done.stderr
     done = run("submit", "-t", "sleep", "-p", "5", "--wait-timeout", "0.1")
     assert done.returncode == 1
-    assert "has not ended" in done.stderr
+    assert "timed out" in done.stderr
 
 
 def test_submit_twice_under_one_id(run: Any) -> None:

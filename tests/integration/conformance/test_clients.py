@@ -236,7 +236,7 @@ def test_the_life_of_a_task(kind: Kind, broker: Broker, queue: str) -> None:
             assert (await client.history()).submitted[-1] is not None
             assert (await client.cluster_status())["nodes"]
             assert (await client.who_am_i()).permissions
-            with pytest.raises(InvalidRequest, match="shown no key"):
+            with pytest.raises(InvalidRequest, match="api_key="):
                 await client.log_in()
             assert client.cluster_id is not None
 

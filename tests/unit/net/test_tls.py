@@ -146,7 +146,7 @@ def test_the_port_of_a_web_server_is_told_from_a_broker(scheme: str) -> None:
         brokers = f"{scheme}://127.0.0.1:{server.getsockname()[1]}"
         with Client(brokers, timeout=0.5) as client, pytest.raises(TqError, match="web UI") as caught:
             client.stats()
-        assert "is a broker running there" not in str(caught.value)
+        assert "running there" not in str(caught.value)
         server.shutdown(socket.SHUT_RDWR)
 
 

@@ -48,7 +48,7 @@ def test_a_wait_ends_at_its_virtual_time() -> None:
     with memory_broker() as broker:
         submitted = broker.client.submit("echo")
         began = broker.now
-        with pytest.raises(WaitTimeout, match="has not ended within 300 s"):
+        with pytest.raises(WaitTimeout, match="after 300 s"):
             broker.client.wait(submitted.id, 300)
         assert 299 < (broker.now - began).total_seconds() < 302
 

@@ -192,6 +192,6 @@ def test_a_step_that_no_task_can_remember_is_refused_as_by_a_real_worker() -> No
     with memory_broker() as broker:
         broker.run(app)
         takes_a_day.submit()
-        with pytest.raises(TaskFailed, match="NotInHandler: step charge_here was called where no handler runs"):
+        with pytest.raises(TaskFailed, match="NotInHandler: step charge_here was called outside any task"):
             pays_in_a_thread_of_its_own.submit().result()
         assert charge_here("o", 1) == "o 1", "the test itself may"

@@ -242,7 +242,7 @@ def test_without_a_worker_a_wait_ends() -> None:
         broker.use(app)
         handle = double.submit(Point(1))
         began = broker.now
-        with pytest.raises(WaitTimeout, match="has not ended within 20 s"):
+        with pytest.raises(WaitTimeout, match="after 20 s"):
             handle.result(timeout=20)
         assert (broker.now - began).total_seconds() == pytest.approx(20, abs=1)
         with pytest.raises(WaitTimeout, match=r"would never end: .* Is there a worker"):

@@ -53,7 +53,7 @@ def test_the_argument_and_the_place_are_named() -> None:
         CODEC.encode(["a"], list[int])
     endless: list[Any] = []
     endless.append(endless)
-    with pytest.raises(InvalidRequest, match=r"^the result(\[0\]){33}\[\.\.\.: it is nested deeper"):
+    with pytest.raises(InvalidRequest, match=r"^the result(\[0\]){33}\[\.\.\.: the value is nested deeper"):
         CODEC.encode(endless, Any)
     with pytest.raises(InvalidRequest, match=r"^argument 'body': .*unpaired surrogate"):
         CODEC.encode({"to": [], "body": "\ud800"}, SEND)

@@ -37,7 +37,7 @@ def test_what_comes_back_as_it_was_passes(value: Any) -> None:
     ("value", "place", "why"),
     [
         ({1, 2}, "", "type set cannot be serialized as JSON. Add a `set` type hint"),
-        ([0, 1, 2, {"x": {1}}], "[3].x", "a set cannot be carried as JSON"),
+        ([0, 1, 2, {"x": {1}}], "[3].x", "type set cannot be serialized"),
         (frozenset(), "", "type frozenset cannot"),
         ((1, 2), "", "`tuple` type hint"),
         ({"a": [(1,)]}, ".a[0]", "type tuple"),

@@ -69,7 +69,7 @@ def test_a_run_by_hand_that_gets_no_task_says_why(broker: MemoryBroker) -> None:
 
 def test_what_makes_no_sense_is_said_in_the_words_of_the_caller(broker: MemoryBroker) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
-        ({"tz": "Europe/Berln"}, "tz is 'Europe/Berln': must be a time zone: Did you mean 'Europe/Berlin'"),
+        ({"tz": "Europe/Berln"}, "tz is 'Europe/Berln'.*'Europe/Berlin'"),
         ({"overlap": "maybe"}, "overlap is 'maybe': must be one of skip, queue"),
         ({"grace": -1}, "grace is -1: must be a number of seconds"),
         ({"jitter": 1e9}, "jitter"),

@@ -188,13 +188,13 @@ def test_on_commit_it_is_submitted_with_the_transaction(broker: MemoryBroker) ->
 
 def test_settings_are_judged(broker: MemoryBroker) -> None:
     for wrong, why in [
-        ({"broker": "127.0.0.1:1"}, "did you mean 'brokers'"),
+        ({"broker": "127.0.0.1:1"}, "Did you mean 'brokers'"),
         ({"task": {"timeout": -1}}, "timeout"),
         ({"task": {"queue": "mail"}}, "has no option 'queue'"),
     ]:
         with pytest.raises(ImproperlyConfigured, match=why):
             TqBackend("wrong", {"OPTIONS": wrong})
-    with pytest.raises(TypeError, match="did you mean 'timeout'"):
+    with pytest.raises(TypeError, match="Did you mean 'timeout'"):
         options(time_out=5)
     with pytest.raises(InvalidRequest, match="timeout"):
         options(timeout=-5)
