@@ -56,7 +56,9 @@ def _brokers(text: str) -> str:
     """With commas, however they were parted."""
     for scheme in re.findall(r"(\w+)://", text):
         if scheme not in ("tq", "tqs"):
-            raise typer.BadParameter(f"{text!r}: write HOST:PORT, without {scheme}://")
+            raise typer.BadParameter(
+                f"{text!r} has the unsupported scheme {scheme}://. Use HOST:PORT, or tqs://HOST:PORT for TLS"
+            )
     return ",".join(re.split(r"[\s,;]+", text.strip(" \t\r\n,;")))
 
 
@@ -117,7 +119,7 @@ def _format(text: str) -> Format:
     try:
         return Format(text.strip().lower())
     except ValueError:
-        raise typer.BadParameter(f"{text!r}: write table, json or yaml") from None
+        raise typer.BadParameter(f"{text!r} is not an output format. Use table, json or yaml") from None
 
 
 Output = Annotated[
@@ -137,7 +139,7 @@ Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Print more detai
 def _timeout(text: str) -> float:
     found = times.seconds("--timeout", str(text)) or 0.0
     if found < TIMEOUT_SECONDS_MIN:
-        raise typer.BadParameter(f"{text!r}: at least {TIMEOUT_SECONDS_MIN:g} s")
+        raise typer.BadParameter(f"{text!r} is too short. The minimum is {TIMEOUT_SECONDS_MIN:g}s")
     return found
 
 
@@ -172,6 +174,9 @@ Every = Annotated[
     typer.Option(
         "--every", metavar="DURATION", help="Refresh interval, such as 5s or 1m. Implies --watch. [default: 1s]"
     ),
+]
+Wide = Annotated[
+    bool, typer.Option("--wide", help="Show all columns at full width. Has no effect on piped, JSON or YAML output.")
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what the command would do, without changing anything.")]
@@ -246,7 +251,8 @@ def is_listing(context: typer.Context) -> bool:
         if is_said(context, name):
             program = f"tq {context.info_name} {verb}"
             raise typer.BadParameter(
-                f"write it after {verb}, as in {program} --help", param_hint=f"--{name.strip('_').replace('_', '-')}"
+                f"this option must come after the subcommand {verb!r}. See `{program} --help`",
+                param_hint=f"--{name.strip('_').replace('_', '-')}",
             )
     return False
 
@@ -268,15 +274,15 @@ def confirm(context: typer.Context, yes: bool, question: str) -> None:
     if yes:
         return
     if not world(context).is_interactive():
-        way_to_look = ", or check first with --dry-run" if "dry_run" in context.params else ""
-        fail(f"{question} Confirm with --yes{way_to_look}.", USAGE)
+        way_to_look = ", or preview the change with --dry-run" if "dry_run" in context.params else ""
+        fail(f"{question} Cannot prompt without a terminal. Confirm with --yes{way_to_look}.", USAGE)
     try:
         is_meant = typer.confirm(safe(question), err=True)
     except typer.Abort:  # Ctrl-C, or the end of the input
         say("")
-        fail("nothing was done", INTERRUPTED)
+        fail("aborted. Nothing was changed", INTERRUPTED)
     if not is_meant:
-        fail("nothing was done")
+        fail("aborted. Nothing was changed")
 
 
 def options_of(record: type[Any]) -> list[inspect.Parameter]:
@@ -332,8 +338,8 @@ def _take_access(typed: dict[str, Any]) -> None:
     found = Access(**{option.name: typed.pop(option.name, None) for option in _ACCESS})
     if found.api_key is not None:
         say(
-            "tq: --api-key is visible to everybody who lists the processes on this machine; use --api-key-file, or "
-            "TQ_API_KEY_FILE"
+            "tq: other users of this machine can see the value of --api-key in the process list. Use --api-key-file "
+            "or TQ_API_KEY_FILE instead"
         )
     context = typed.get("context")
     if context is not None:
@@ -361,7 +367,7 @@ def _as_text(name: str, value: Any) -> Any:
         return typed.decode()  # as it was meant, in a locale that knows ASCII alone
     except UnicodeDecodeError:
         shown = typed.decode("utf-8", "backslashreplace")
-        raise typer.BadParameter(f"{name.replace('_', '-')} '{shown}' is not UTF-8 text") from None
+        raise typer.BadParameter(f"{name.replace('_', '-')} '{shown}' is not valid UTF-8") from None
 
 
 def exit_code(error: errors.TqError) -> int:
@@ -382,13 +388,13 @@ def dashed(text: str) -> str:
     return _ID.sub(r"\1-\2-\3-\4-\5", text)
 
 
+_INTEGER = re.compile(r"(a whole number|an integer) ")
 OPTIONS = {
     "timeout": "attempt_timeout", "retry.max_attempts": "max_attempts", "unique.key": "unique", "tags": "tag", "headers": "header",
     "filter.id_prefix": "id", "finished_keep": "keep_finished", "dead_keep": "keep_dead", "to": "node",
     "created_since": "since", "created_until": "until", "ended_until": "older_than",
 }  # fmt: skip
 """Field of a request -> what was typed for it, where that has another name."""
-ARGUMENTS = ("node",)
 
 
 def _typed(error: errors.TqError, typed: Mapping[str, Any]) -> str:
@@ -405,12 +411,20 @@ def _as_typed(error: errors.InvalidRequest, typed: Mapping[str, Any]) -> str:
         return error.message
     given = typed[name]
     if str(error.detail["field"]).endswith("_ms"):
-        bound = re.sub(r"\d+", lambda found: times.span(int(found[0]) / 1000), bound.replace("a whole number ", ""))
+        bound = re.sub(r"\d+", lambda found: times.span(int(found[0]) / 1000), _INTEGER.sub("", bound))
     if "uuid.UUID" in bound:
-        bound = "write a UUID, as uuidgen prints it"
+        bound = "must be a UUID, such as the output of `uuidgen`"
     value = str(error.detail.get("value")) if isinstance(given, list) else repr(given)
-    option = "" if name in ARGUMENTS else f"--{name.replace('_', '-')} "
-    return f"{option}{value}: {bound.replace(' .. ', ' to ')}"
+    return f"invalid {_parameter_label(name, typed)} {value}: {bound.replace(' .. ', ' to ')}"
+
+
+def _parameter_label(name: str, typed: Mapping[str, Any]) -> str:
+    """Return a parameter's name as the usage line shows it: ``NAME`` for an argument, ``--name`` for an option."""
+    context = typed.get("context")
+    for param in () if context is None else context.command.params:
+        if param.name == name and param.param_type_name == "argument":
+            return str(param.metavar)
+    return f"--{name.replace('_', '-')}"
 
 
 def explain(error: errors.TqError, typed: Mapping[str, Any] | None = None) -> str:
@@ -420,16 +434,16 @@ def explain(error: errors.TqError, typed: Mapping[str, Any] | None = None) -> st
         text += "".join(f"\n  {item.id} {item.outcome}" for item in error.items[:10])
     if isinstance(error, errors.BrokerUnavailable) and not error.detail.get("sent"):
         if not error.detail.get("is_answered"):
-            text += "\nTo try tq: tq dev. To serve: tq broker --config FILE."
-        text += "\nIs it elsewhere? --brokers HOST:PORT, or TQ_BROKERS."
+            text += "\nStart a broker with `tq dev` for development, or with `tq broker --config FILE`."
+        text += "\nTo connect to another address, pass --brokers HOST:PORT or set TQ_BROKERS."
     elif isinstance(error, (errors.BrokerUnavailable, errors.NotLeader)):
-        text += "\nWho leads, and which nodes are missing: tq cluster-status"
+        text += "\nRun `tq cluster-status` to see the leader and any unreachable nodes."
     elif isinstance(error, errors.Unauthenticated):
-        text += "\nOn the command line: --api-key-file FILE, or TQ_API_KEY_FILE"
+        text += "\nTo authenticate, pass --api-key-file FILE or set TQ_API_KEY_FILE."
     elif isinstance(error, errors.NotFound) and error.detail.get("purged"):
-        text += "\nOnly its id is remembered."
+        text += "\nThe cluster keeps only the ID of a purged task."
     elif isinstance(error, errors.WaitTimeout):
-        text += "\nLook again: tq status ID, or tq explain ID."
+        text += "\nCheck the task with `tq status ID` or `tq explain ID`."
     elif error.retry_after is not None:
         text += f"\nTry again in {error.retry_after:g} s."
     return text
@@ -441,7 +455,7 @@ def every_seconds(watch: bool, every: str | None) -> float | None:
         return WATCH_SECONDS if watch else None
     found = times.seconds("--every", every)
     if found is None or found < WATCH_SECONDS_MIN:
-        raise typer.BadParameter(f"{every!r}: at least {WATCH_SECONDS_MIN:g}s", param_hint="--every")
+        raise typer.BadParameter(f"{every!r} is too short. The minimum is {WATCH_SECONDS_MIN:g}s", param_hint="--every")
     return found
 
 

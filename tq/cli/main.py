@@ -109,13 +109,16 @@ def main() -> None:
         typed = next((text for text in sys.argv[1:] if text.startswith(DASHES)), None)
         if end.code == USAGE and typed is not None:
             name = typed.lstrip("".join(DASHES))
-            say(f"{typed!r} begins with a typographic dash: type it again, as {'--' if len(name) > 1 else '-'}{name}")
+            say(
+                f"{typed!r} starts with a typographic dash instead of a hyphen. Retype it as "
+                f"{'--' if len(name) > 1 else '-'}{name}"
+            )
         raise
     except KeyboardInterrupt:  # while a shell waited for a completion, or before a command began
         raise SystemExit(INTERRUPTED) from None
     except OSError as error:
         if not is_of_output(error):
             raise
-        say(f"tq: standard output cannot be written: {error.strerror}")
+        say(f"tq: cannot write to standard output: {error.strerror}")
         close_output()
         raise SystemExit(FAILED) from None

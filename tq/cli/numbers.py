@@ -18,7 +18,7 @@ def whole(low: int = 0, high: int | None = None) -> Callable[[str], int]:
     def read(text: str) -> int:
         digits = _SEPARATOR.sub("", str(text).strip())
         if not _WHOLE.fullmatch(digits) or int(digits) < low or (high is not None and int(digits) > high):
-            raise typer.BadParameter(f"{str(text)!r}: write a whole number {bounds}")
+            raise typer.BadParameter(f"{str(text)!r} must be an integer {bounds}")
         return int(digits)
 
     return read

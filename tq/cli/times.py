@@ -28,9 +28,9 @@ EPOCH_MIN: Final = 1e9
 EPOCH_MS_MIN: Final = 1e12
 """From here on they are milliseconds, as JavaScript has them."""
 EPOCH_MS_MAX: Final = 1e14
-DURATION_FORM: Final = 'write seconds, or as in "90s", "10m", "1h30m", "2d"'
-MOMENT_FORM: Final = 'write how long ago, as in "10m" or "2h", or a moment, as in "2026-11-26T10:00:00Z"'
-FUTURE_FORM: Final = 'write in how long, as in "10m", or a moment, as in "2026-11-26T10:00:00Z"'
+DURATION_FORM: Final = 'Use a number of seconds, or a value such as "90s", "10m", "1h30m" or "2d"'
+MOMENT_FORM: Final = 'Use a duration before now, such as "10m" or "2h", or a timestamp such as "2026-11-26T10:00:00Z"'
+FUTURE_FORM: Final = 'Use a duration from now, such as "10m", or a timestamp such as "2026-11-26T10:00:00Z"'
 _PART: Final = re.compile(r"(\d+(?:[.,]\d+)?)\s*([a-z]+)[\s,]*", re.ASCII)
 _THOUSANDS: Final = re.compile(r"\d,\d{3}(?!\d)")
 """A point to some, and nothing to others."""
@@ -46,9 +46,9 @@ def seconds(option: str, text: str | None) -> float | None:
         return None
     found = _duration(text)
     if found is None:
-        raise typer.BadParameter(f"{text!r} is not a duration: {DURATION_FORM}", param_hint=option)
+        raise typer.BadParameter(f"{text!r} is not a duration. {DURATION_FORM}", param_hint=option)
     if _MONTHS.search(text):
-        say(f"{option} {text} is {span(found)}, minutes; a month is 30d")
+        say(f"{option} {text} means {span(found)}, because M stands for minutes. For a month, use 30d")
     return found
 
 
@@ -90,7 +90,7 @@ def _moment(option: str, text: str, length: str, sign: int, now: float, form: st
     try:
         return datetime.datetime.fromisoformat(zoned(option, text).strip()).timestamp()
     except (ValueError, OverflowError):
-        raise typer.BadParameter(f"{text!r} is not a time: {form}", param_hint=option) from None
+        raise typer.BadParameter(f"{text!r} is not a time. {form}", param_hint=option) from None
 
 
 def zoned(option: str, text: str) -> str:
@@ -106,9 +106,10 @@ def zoned(option: str, text: str) -> str:
         return text
     if first != second:
         raise typer.BadParameter(
-            f"{text!r}: the clocks change in that hour, so say the zone, as in {local!r}", param_hint=option
+            f"{text!r} is ambiguous because of a daylight saving time change. Add a UTC offset, as in {local!r}",
+            param_hint=option,
         )
-    say(f"{option} {text.strip()} is local time, {moment(first)}")
+    say(f"{option} {text.strip()} has no time zone and is read as local time ({moment(first)})")
     return local
 
 

@@ -63,9 +63,9 @@ def missing(found: Status, wanted: int | None, news: int) -> str:
     if len(usable) >= count:
         return ""
     if count > len(nodes):
-        return f"the cluster has {len(nodes)} node{'' if len(nodes) == 1 else 's'}, not {count}"
+        return f"the cluster has only {len(nodes)} node{'' if len(nodes) == 1 else 's'}, but --nodes is {count}"
     late = [node["id"] for node in nodes if node not in usable]
-    return f"{len(usable)} of {count} nodes are reachable and up to date; not {', '.join(late)}"
+    return f"{len(usable)} of {count} nodes are reachable and up to date. Waiting for {', '.join(late)}"
 
 
 def _is_settled(node: dict[str, Any]) -> bool:

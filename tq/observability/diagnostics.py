@@ -30,7 +30,7 @@ FAILING: Final = 0.1
 """MANY tasks that failed alike in LATELY_STEPS, and this share of their queue's attempts, need somebody now."""
 LATELY_STEPS: Final = 3
 """Of five minutes."""
-SEE_WHY: Final = "see why, then retry or delete them"
+SEE_WHY: Final = "find the cause, then retry or delete them"
 RUN_AGAIN: Final = "find the cause, then run them again or delete them"
 
 
@@ -155,7 +155,7 @@ def search(
             else:
                 yield problem
         if failures is None and queue.dead:
-            text = f"{_tasks(queue.dead)} of {queue.name} failed for good"
+            text = f"{_tasks(queue.dead, 'dead')} in queue {queue.name}"
             command = typed("tq list --state dead --queue {}", queue.name)
             yield Problem("dead", "today", text, queue.name, None, SEE_WHY, command, count=queue.dead)
         yield None
@@ -176,16 +176,16 @@ def _of_failures(group: Failures, rates: tuple[float, float, float] | None) -> P
     if not group.dead and not is_failing:
         return None
     kind = f"{group.error.rpartition('.')[2]} in {group.place or group.type}"
-    rest = f", and {share:.0%} of the attempts in {group.queue} fail" if is_failing and share else ""
+    rest = f". {share:.0%} of the attempts in queue {group.queue} are failing" if is_failing and share else ""
     urgency: Urgency = "now" if is_failing else "today"
     if not group.dead:
-        text = f"{_tasks(group.retrying)} failed and will be tried again: {kind}{rest}"
+        text = f"{_tasks(group.retrying)} failed and will be retried: {kind}{rest}"
         return Problem(
-            "failing", urgency, text, group.queue, group.first_at, "see why", "tq failures", {}, group.retrying
+            "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", {}, group.retrying
         )
     found = filter_of_group(group)
     options = " ".join(f"--{name} {{}}" for name in found)
-    text = f"{_tasks(group.dead)} failed for good: {kind}{rest}"
+    text = f"{_tasks(group.dead, 'dead')}: {kind}{rest}"
     if group.compensated:
         text += f". {_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
     if group.compensated == group.dead:
@@ -214,19 +214,21 @@ def limit_advice(facts: Mapping[str, Any]) -> tuple[str, str] | None:
     holder = next((typed("tq explain {}", id) for id in limit.get("held_by", ())), "")
     match limit.get("name"):
         case "concurrency_key":
-            return "it can start when a running task with the same concurrency key finishes", holder
+            return "the task can start when a running task with the same concurrency key finishes", holder
         case "order_key":
-            return "it can start when the earlier tasks with the same order key have finished", holder
+            return "the task can start when the earlier tasks with the same order key have finished", holder
         case "rate_key":
-            return "it can start when the rate limit of its key allows", ""
+            return "the task can start when the rate limit of its key allows", ""
         case "concurrency":
-            text = "it can start when a running task of the queue finishes, or when you raise the concurrency limit"
+            text = (
+                "the task can start when a running task of the queue finishes, or when you raise the concurrency limit"
+            )
             return text, typed("tq queues set {} --concurrency N", queue)
         case "rate":
-            text = "it can start when the queue's rate limit allows, or when you raise that limit"
+            text = "the task can start when the queue's rate limit allows, or when you raise that limit"
             return text, typed("tq queues set {} --rate RATE", queue)
     if "ahead" not in facts:  # only a task that has passed its key limits has a position in the queue
-        return "it can start after the earlier tasks with the same keys", ""
+        return "the task can start after the earlier tasks with the same keys", ""
     return None
 
 
@@ -249,33 +251,42 @@ def of_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
         found.append(Problem(code, urgency, text, name, since, action, command, count=hurt))
 
     if settings.max_length is not None and queue.length >= settings.max_length:
-        text = f"{name} is full: it takes {settings.max_length:,} tasks, and refuses more"
+        text = f"Queue {name} is full and rejects new tasks (maximum length {settings.max_length:,})"
         tell(
             "queue_full",
             "now",
             text,
-            "start workers, or raise the bound",
+            "start more workers, or raise the limit",
             typed("tq queues set {} --max-length N", name),
         )
     if ready and settings.paused is not None:
         pause = settings.paused
-        text = f"{name} is paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_wait(ready)}"
-        tell("paused", "today", text, "resume it", typed("tq queues resume {}", name), pause.since)
+        text = (
+            f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_wait(ready)}"
+        )
+        tell("paused", "today", text, "resume the queue", typed("tq queues resume {}", name), pause.since)
     elif ready and workers is not None and not workers:
-        text = f"No worker takes tasks from {name}, and {_wait(ready)}"
-        tell("no_worker", "now", text, "start one", typed("tq worker MODULE --queues {}", name), queue.oldest_ready_at)
-    elif ready and workers and (alone := _unserved(queue, workers)):
-        text = f"No worker takes {alone[0]} from {name}, where {_wait(ready)}"
+        text = f"No worker takes tasks from queue {name}, and {_wait(ready)}"
         tell(
             "no_worker",
             "now",
             text,
-            "start one that has it",
+            "start a worker",
+            typed("tq worker MODULE --queues {}", name),
+            queue.oldest_ready_at,
+        )
+    elif ready and workers and (alone := _unserved(queue, workers)):
+        text = f"No worker for queue {name} can run {alone[0]}, and {_wait(ready)}"
+        tell(
+            "no_worker",
+            "now",
+            text,
+            "start a worker that defines this task",
             typed("tq worker MODULE --queues {}", name),
             queue.oldest_ready_at,
         )
     elif ready and queue.oldest_ready_age > WAITS_LONG_S:
-        text = f"{name} is falling behind: {_wait(ready)}, the oldest for {plain(queue.oldest_ready_age)}"
+        text = f"Queue {name} is falling behind: {_wait(ready)}, the oldest for {plain(queue.oldest_ready_age)}"
         tell("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
     return found
 
@@ -285,7 +296,7 @@ def _without_workers(queues: Sequence[Queue]) -> Problem:
     waiting = sum(queue.pending_total for queue in queues)
     text = f"No worker is connected, and {_wait(waiting)} in {len(queues):,} queues"
     since = min((queue.oldest_ready_at for queue in queues if queue.oldest_ready_at is not None), default=None)
-    return Problem("no_worker", "now", text, "", since, "start one", "tq worker MODULE", count=waiting)
+    return Problem("no_worker", "now", text, "", since, "start a worker", "tq worker MODULE", count=waiting)
 
 
 def _unserved(queue: Queue, workers: Sequence[Worker]) -> list[str]:
@@ -299,13 +310,16 @@ def _of_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
     for worker in workers:
         stuck = worker.stats.get("stuck")
         if stuck:
-            text = f"{worker.name} has {_tasks(stuck)} that do not stop, and hold its slots"
-            yield Problem("stuck", "today", text, worker.name, None, "restart it", "tq workers", count=stuck)
+            text = (
+                f"Worker {worker.name} has {_tasks(stuck, 'stuck')} that could not be stopped, which reduces its "
+                "capacity"
+            )
+            yield Problem("stuck", "today", text, worker.name, None, "restart the worker", "tq workers", count=stuck)
 
 
-def _tasks(count: int) -> str:
-    return f"{count:,} task{'' if count == 1 else 's'}"
+def _tasks(count: int, adjective: str = "") -> str:
+    return " ".join(filter(None, [f"{count:,}", adjective, "task" if count == 1 else "tasks"]))
 
 
 def _wait(count: int) -> str:
-    return f"{_tasks(count)} wait{'s' if count == 1 else ''}"
+    return f"{_tasks(count)} {'is' if count == 1 else 'are'} pending"

@@ -22,10 +22,10 @@ LOOK: Final = "tq cluster-status"
 ADD: Final = "tq cluster add NODE"
 RESTORE: Final = "tq restore --help"
 STANDINGS: Final = {
-    "joins": "votes when it is up to date",
-    "spare": "a spare, without a vote",
-    "leaves": "leaves the cluster",
-    "removed": "was removed",
+    "joins": "joining",
+    "spare": "non-voting standby",
+    "leaves": "leaving",
+    "removed": "removed",
 }
 """What a node is to its cluster, where it does not just vote."""
 TO_DECIDE: Final = ("node_down", "slow_copy", "even", "peers")
@@ -70,28 +70,38 @@ class Problem:
 
 
 def headline(status: Mapping[str, Any]) -> str:
+    """Summarize the cluster's health in one line that starts with Healthy, Degraded, Unavailable or Removed."""
     cluster = status.get("cluster") or {}
     id = str(cluster.get("id") or "")
-    name = f"cluster {cluster.get('name')}" + (
+    name = f"Cluster {cluster.get('name')}" + (
         f" ({id if len(id) <= ID_DIGITS else f'{id[:ID_DIGITS]}…'})" if id else ""
     )
     if cluster.get("waits"):
-        return f"{name}: NOT FORMED yet, so it accepts nothing: {cluster['waits']}"
+        return f"Unavailable. {name} has not formed yet: {cluster['waits']}"
     if (me := removed(status)) is not None:
-        return f"{name}: {me} was REMOVED from it, and accepts nothing: stop it, and ask another node"
+        return f"Removed. {name} no longer includes {me}. Stop its broker and connect to another node."
     reachable, voters = _majority(status)
     if reachable * 2 <= voters:
         return (
-            f"{name}: NO MAJORITY, {reachable} of {voters} nodes can be reached from "
-            f"{cluster.get('answered_by')}: it accepts nothing, and what it shows may be old"
+            f"Unavailable. {name} has no quorum: {cluster.get('answered_by')} can reach only {reachable} of {voters} "
+            "voters. Writes are not accepted, and reads may be stale."
         )
     if not cluster.get("leader"):
-        return f"{name}: NO LEADER now; nothing is accepted until one is elected"
-    return f"{name}: {cluster['leader']} leads term {cluster['term']}; {may_lose(status['may_lose'])}"
+        return f"Unavailable. {name} has no leader. Writes are not accepted until one is elected."
+    is_degraded = lacks_redundancy(status) or any(problem.urgency == "now" for problem in problems(status))
+    return (
+        f"{'Degraded' if is_degraded else 'Healthy'}. {name} {may_lose(status['may_lose'])}. "
+        f"Leader: {cluster['leader']} (term {cluster['term']})."
+    )
+
+
+def lacks_redundancy(status: Mapping[str, Any]) -> bool:
+    """Return whether a cluster of several nodes would lose its quorum if one more node failed."""
+    return len(status.get("nodes", [])) > 1 and not status["may_lose"]
 
 
 def may_lose(count: int) -> str:
-    return f"may lose {count} more node{'' if count == 1 else 's'}" if count else "cannot lose another node"
+    return f"tolerates {count} node failure{'' if count == 1 else 's'}" if count else "cannot tolerate a node failure"
 
 
 def why(reason: object) -> str:
@@ -169,8 +179,8 @@ def _follows(node: Node) -> bool:
 def problems(status: Mapping[str, Any]) -> Iterator[Problem]:
     nodes = status.get("nodes", [])
     if (me := removed(status)) is not None:  # what it knows of the others is old
-        text = f"{me} was removed from the cluster: it accepts nothing, and what it shows is old"
-        yield Problem("removed", "now", text, action="stop it, and ask another node", command=LOOK)
+        text = f"{me} was removed from the cluster. It accepts no writes, and its data is stale"
+        yield Problem("removed", "now", text, action="stop its broker and connect to another node", command=LOOK)
         return
     yield from _of_cluster(status)
     yield from _of_files(nodes)
@@ -242,24 +252,30 @@ def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
     cluster, nodes = status.get("cluster") or {}, status.get("nodes", [])
     reachable, voters = _majority(status)
     if cluster.get("waits"):
-        text = f"The cluster is not formed yet, and accepts nothing: {cluster['waits']}"
+        text = f"The cluster has not formed yet and accepts no tasks: {cluster['waits']}"
         yield Problem("not_formed", "now", text, action="start the other nodes", command=LOOK)
     elif reachable * 2 <= voters:
-        text = f"Only {reachable} of {voters} nodes can be reached: nothing is accepted, and what is shown may be old"
+        text = (
+            f"No quorum: only {reachable} of {voters} voters can be reached. Writes are not accepted, and reads may be "
+            "stale"
+        )
         yield Problem("no_majority", "now", text, action="start the other nodes", command=LOOK)
     elif not cluster.get("leader"):
-        text = "No node leads: nothing is accepted until one is elected"
-        yield Problem("no_leader", "now", text, action="it elects one by itself within seconds", command=LOOK)
+        text = "The cluster has no leader. Writes are not accepted until one is elected"
+        yield Problem("no_leader", "now", text, action="wait a few seconds for the election", command=LOOK)
     if voters % 2 == 0 and nodes and all(_is(node, "votes") for node in nodes):
-        text = f"{voters} nodes vote, so no more may fail than of {voters - 1}"
-        yield Problem("even", "today", text, action="add another", command=_add(status))
+        text = (
+            f"The cluster has an even number of voters ({voters}), which tolerates no more failures than {voters - 1}"
+        )
+        yield Problem("even", "today", text, action="add another node", command=_add(status))
     ahead_s = max((node.get("log_time_ahead_ms") or 0 for node in nodes), default=0) / 1000
     if ahead_s > AHEAD_S:
         text = (
-            f"The time by which tasks start and end is {plain(ahead_s)} ahead, because a clock was. For the next "
-            f"{plain(2 * ahead_s)} tasks with a start time begin too early, and delays take up to twice as long"
+            f"The cluster's log time is {plain(ahead_s)} ahead of real time, because a node's clock was ahead. For the "
+            f"next {plain(2 * ahead_s)}, tasks with a fixed start time start too early, and delays take up to twice as "
+            "long"
         )
-        yield Problem("clock", "today", text, action="see that clocks are set before brokers start", command=LOOK)
+        yield Problem("clock", "today", text, action="synchronize clocks before starting brokers", command=LOOK)
     zones: dict[str, list[str]] = {}
     for node in nodes:
         if node.get("tzdata"):
@@ -267,15 +283,19 @@ def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
     if len(zones) > 1:
         found = "; ".join(f"{version} on {', '.join(zones[version])}" for version in sorted(zones))
         text = (
-            f"Versions of the time zones differ ({found}), so a schedule may run at other times when the leader changes"
+            f"The nodes have different time zone databases ({found}), so schedules may run at different times after a "
+            "leader change"
         )
         yield Problem("time_zones", "today", text, action="upgrade tzdata", command="pip install -U tzdata")
     versions = {str(node["version"]) for node in nodes if node.get("version")}
     if len(versions) == 1:
         versions = {f"{node['version']} ({node['revision']})" for node in nodes if node.get("revision")}
     if len(versions) > 1:
-        text = f"{' and '.join(sorted(versions))} run together: what is new can be used when all nodes are upgraded"
-        yield Problem("versions", "today", text, action="upgrade the others", command=LOOK)
+        text = (
+            f"The nodes run different versions ({' and '.join(sorted(versions))}). New features become available when "
+            "all nodes are upgraded"
+        )
+        yield Problem("versions", "today", text, action="upgrade the remaining nodes", command=LOOK)
 
 
 def _of_files(nodes: Sequence[Node]) -> Iterator[Problem]:
@@ -290,7 +310,7 @@ def _of_files(nodes: Sequence[Node]) -> Iterator[Problem]:
             f"cluster.peers on {listed(list(missing))} does not list every member (missing: {_union(missing)}). A node "
             "needs that list only if it cannot reach any address in its log"
         )
-        yield Problem("peers", "today", text, "cluster.peers", action=f"list {listed(sorted(ids))} there")
+        yield Problem("peers", "today", text, "cluster.peers", action=f"list {listed(sorted(ids))} in cluster.peers")
     if extra:
         text = (
             f"cluster.peers on {listed(list(extra))} lists nodes that are not members ({_union(extra)}). Start and add "
@@ -306,14 +326,14 @@ def _union(names: Mapping[str, set[str]]) -> str:
 def _of_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
     ready = [str(node["id"]) for node in newcomers(status) if node["reachable"]]
     if ready:
-        text = f"{listed(ready)} wait{'s' if len(ready) == 1 else ''} to be added to the cluster"
+        text = f"{listed(ready)} {'is' if len(ready) == 1 else 'are'} waiting to be added to the cluster"
         yield Problem(
             "waiting", "today", text, ready[0], action="add it" if len(ready) == 1 else "add them", command=_add(status)
         )
     for node in newcomers(status):
         if not node["reachable"]:
             text = (
-                f"{node['id']} waits to be added, but says that it listens at {node['peer']}, where it cannot be reached: "
+                f"{node['id']} is waiting to be added, but cannot be reached at its announced address {node['peer']}: "
                 f"{why(node['reason'])}"
             )
             yield Problem("waiting", "today", text, node["id"], action="correct its cluster.peers", command=LOOK)
@@ -335,13 +355,13 @@ def _advice_when_down(node: Node, others: _Others) -> tuple[str, str]:
     if others.connected_to(name):
         return "check its load and the network", LOOK
     if kind == RefusalKind.DUPLICATE:
-        return "stop the second broker, and start the real one", LOOK
+        return "stop the duplicate broker and start the original one", LOOK
     if _is(node, "votes") and not others.have_majority:
         return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE
     if kind == RefusalKind.EMPTY:
         return "mount its disk. Only if the disk is permanently lost, replace it", typed("tq cluster add {}", name)
     if _is(node, "votes") and others.spares:
-        return f"start it. If it is permanently lost, let {others.spares[0]} replace it", remove
+        return f"start it. If it is permanently lost, remove it so that {others.spares[0]} replaces it", remove
     if _follows(node) or (_is(node, "votes") and others.can_spare):
         return "start it. If it is permanently lost, remove it", remove
     if _is(node, "votes") and not others.is_alone:
@@ -356,7 +376,7 @@ def vote_condition(status: Mapping[str, Any], node: Node) -> str:
 
 def _vote_condition(node: Node, others: _Others) -> str:
     if others.away:
-        return f"{listed(others.away)} can be reached, or was removed"
+        return f"{listed(others.away)} can be reached again or has been removed"
     if node.get("copy"):
         return f"it is up to date ({copied(node)})"
     partners = [other for other in others.nodes if _is(other, "joins") and other["id"] != node["id"]]
@@ -387,24 +407,29 @@ def _of_node(node: Node, others: _Others) -> list[Problem]:
         )
         if _follows(node):
             remove = typed("tq cluster remove {}", node["id"])
-            tell("slow_copy", "today", text, "give it a faster disk or link, or remove it", remove)
+            tell("slow_copy", "today", text, "give it a faster disk or network link, or remove it", remove)
         else:
-            tell("slow_copy", "today", text, "give it a faster disk or link")
+            tell("slow_copy", "today", text, "give it a faster disk or network link")
     elif _is(node, "joins") or (node.get("joining") and node.get("standing") is None):
-        text = f"has no vote yet, so it does not count: it becomes a voter when {_vote_condition(node, others)}"
+        text = (
+            f"not a voter yet, so it adds no fault tolerance. It becomes a voter when {_vote_condition(node, others)}"
+        )
         tell("joining", "today", text)
     if node.get("disk_is_low"):
-        text = "its disk is nearly full: submissions are refused if it leads, or if a majority has no room"
-        tell("disk", "now", text, "make room: tq purge, or a larger disk")
+        text = (
+            "its disk is nearly full. Submissions are rejected if this node is the leader, or if most nodes are low "
+            "on disk space"
+        )
+        tell("disk", "now", text, "free disk space with `tq purge`, or enlarge the disk")
     if node.get("snapshot_refused"):
-        text = f"needs a snapshot and has no room for it, so it stays behind: {node['snapshot_refused']}"
-        tell("snapshot", "now", text, "make room on its disk")
+        text = f"cannot catch up, because it has too little disk space for a snapshot: {node['snapshot_refused']}"
+        tell("snapshot", "now", text, "free space on its disk")
     if node.get("clock") == "far":
-        tell("clock", "now", "its clock is wrong, so it does not lead: set it", "set its clock")
+        tell("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
     elif node.get("clock") == "warn":
-        tell("clock", "today", "its clock differs from those of the others", "set its clock")
+        tell("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
     if (node.get("raft") or {}).get("election_is_short") and not others.is_alone:
-        text = 'its disk is slow for the election time-out: use profile = "default", or a faster disk'
+        text = 'its disk is too slow for the election timeout. Use profile = "default" or a faster disk'
         tell("slow_disk", "today", text)
     for warning in node.get("warnings") or []:
         tell("warning", "today", warning)
@@ -412,7 +437,12 @@ def _of_node(node: Node, others: _Others) -> list[Problem]:
         if others.are_up.get(peer) is False:
             continue
         if way.get("refused"):
-            tell("refused", "now", f"refuses {peer}: {way['refused']}")
+            tell("refused", "now", f"rejects connections from {peer}: {way['refused']}")
         elif way.get("reachable") is False and peer in others.are_up:
-            tell("cut_off", "now", f"cannot reach {peer}: {why(way.get('reason'))}", "look at the network between them")
+            tell(
+                "cut_off",
+                "now",
+                f"cannot reach {peer}: {why(way.get('reason'))}",
+                "check the network between the two nodes",
+            )
     return found

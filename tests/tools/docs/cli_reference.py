@@ -69,7 +69,10 @@ def renewed(page: str) -> str:
     _old, end, tail = rest.partition(config_reference.END)
     if mark and end:
         return kept + config_reference.generated() + tail
-    raise ValueError(f"the page has no line {MARK}, and no lines {config_reference.BEGIN} and {config_reference.END}")
+    raise ValueError(
+        f"the page contains neither the marker {MARK} nor the markers {config_reference.BEGIN} and "
+        f"{config_reference.END}"
+    )
 
 
 def _section(name: str, command: Any) -> str:

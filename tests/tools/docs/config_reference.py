@@ -59,9 +59,7 @@ def kind(field: attrs.Attribute[Any]) -> str:
         return ", ".join(f'`"{choice}"`' for choice in get_args(field.type))
     if isinstance(field.validator, config.Between):
         return f"integer, {field.validator.low:,} – {field.validator.high:,}"
-    assert field.validator in TEXTS, (
-        f"{field.name}: add what its validator takes to TEXTS in tests/tools/docs/config_reference.py"
-    )
+    assert field.validator in TEXTS, f"{field.name}: describe the values that its validator accepts in TEXTS"
     return TEXTS[field.validator]
 
 

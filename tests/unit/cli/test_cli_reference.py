@@ -32,7 +32,7 @@ def test_what_is_written_by_hand_stays() -> None:
     page = f"by hand\n{config_reference.BEGIN}\nbefore it\n{config_reference.END}\nmine\n"
     assert cli_reference.renewed(page) == f"by hand\n{config_reference.generated()}\nmine\n"
     for page in ("by hand", f"{config_reference.BEGIN}\n", config_reference.END):
-        with pytest.raises(ValueError, match="no line"):
+        with pytest.raises(ValueError, match="marker"):
             cli_reference.renewed(page)
 
 

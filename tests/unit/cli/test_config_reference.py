@@ -96,7 +96,7 @@ def test_a_check_without_words_is_not_passed_over() -> None:
     class Section:
         key: str = attrs.field(default="x", validator=attrs.validators.max_len(3))
 
-    with pytest.raises(AssertionError, match="key: add what its validator takes"):
+    with pytest.raises(AssertionError, match=r"key: .* TEXTS"):
         config_reference.kind(attrs.fields(Section).key)
 
 

@@ -18,7 +18,8 @@ from tq.cli import main as main_module
 from tq.cli.main import new_app
 
 COMMANDS = (
-    "dev submit status list complete cancel retry purge run-again jobs explain events stream queues cron queue-depth workers stats history failures cluster-status cluster broker "
+    "dev submit status list complete cancel retry purge run-again jobs explain events stream queues cron queue-depth "
+    "workers stats history failures cluster-status cluster broker "
     "worker config certs verify bench backup restore doctor keys audit web outbox"
 )
 PROGRAM = [sys.executable, "-c", "from tq.cli.main import main; main()"]
@@ -120,17 +121,17 @@ def test_a_slip_is_answered_with_what_is_near(typed: list[str], meant: str) -> N
 @pytest.mark.parametrize(
     ("typed", "said"),
     [
-        (["list", "--state", "ded"], "'ded' is not a state: waiting, scheduled"),
-        (["list", "--cursor", "!!"], "is not a cursor"),
+        (["list", "--state", "ded"], "'ded' is not a task state. Use a state (waiting, scheduled"),
+        (["list", "--cursor", "!!"], "--cursor: '!!'"),
         (["submit", "--type", "x", "--priority", "300"], "--priority"),
-        (["status", "xyz"], "'xyz' is not an id"),
-        (["submit", "--type", ""], "--type: '': write 1 to 128 characters"),
+        (["status", "xyz"], "'xyz' is not a task ID"),
+        (["submit", "--type", ""], "--type: the name '' has 0 characters, but must have 1 to 128"),
         (["submit", "--type", "x", "--queue", "y" * 129], "--queue"),
-        (["queues", "pause", ""], "QUEUE: '': write 1"),
+        (["queues", "pause", ""], "QUEUE: the name ''"),
         (["queues", "resume", ""], "QUEUE"),
         (["queues", "set", "", "--max-length", "5"], "QUEUE"),
         (["explain", "012"], "at least 4"),
-        (["cancel", "0" * 33], "is not an id"),
+        (["cancel", "0" * 33], "is not a task ID"),
     ],
 )
 def test_what_cannot_be_meant_is_a_wrong_use_and_asks_nothing(typed: list[str], said: str) -> None:
@@ -237,7 +238,7 @@ def test_config_check_reads_the_secret_as_a_broker_does(cluster_file: Path) -> N
         result = run(FakeClient(), "config", "check", "--config", str(cluster_file))
         assert (result.exit_code, result.stdout) == (2, "")
         assert says in result.stderr
-    for mark, says in ((b"", ""), (b"\xef\xbb\xbf", "the same file on each node")):
+    for mark, says in ((b"", ""), (b"\xef\xbb\xbf", "byte-order mark")):
         secret.write_bytes(mark + b"s" * 32)
         result = run(FakeClient(), "config", "check", "--config", str(cluster_file))
         assert result.exit_code == 0
@@ -250,7 +251,7 @@ def test_config_check_looks_at_addresses_and_leaves_a_running_broker_alone(tmp_p
         file.write_text(f'[node]\nlisten = "127.0.0.1:{running.getsockname()[1]}"\n')
         assert run(FakeClient(), "config", "check", "--config", str(file)).exit_code == 0
     file.write_text('[node]\ndata_dir = "n1.toml"\n')
-    assert "Not a directory" in run(FakeClient(), "config", "check", "--config", str(file)).stderr
+    assert "not a directory" in run(FakeClient(), "config", "check", "--config", str(file)).stderr
 
 
 def test_config_check_tries_the_tls_files(cluster_file: Path) -> None:
@@ -304,7 +305,7 @@ def test_an_answer_that_cannot_be_written_is_told(arguments: list[str]) -> None:
             [*PROGRAM, *arguments], stdout=full, stderr=subprocess.PIPE, text=True, timeout=60, check=False
         )
     assert done.returncode == 1
-    assert done.stderr == "tq: standard output cannot be written: No space left on device\n"
+    assert done.stderr == "tq: cannot write to standard output: No space left on device\n"
 
 
 def test_another_error_of_the_system_is_not_taken_for_that_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -337,5 +338,6 @@ def test_it_runs_as_a_module_too() -> None:
 def test_a_dash_of_a_word_processor_is_named() -> None:
     done = program("submit", "—type", "echo")
     assert done.returncode == 2
-    assert done.stderr.endswith("'—type' begins with a typographic dash: type it again, as --type\n")
+    assert "'—type' starts with a typographic dash" in done.stderr
+    assert done.stderr.endswith(" --type\n")
     assert "typographic" not in program("submit", "--typ", "echo").stderr

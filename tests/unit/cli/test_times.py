@@ -63,7 +63,7 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("berlin")
 def test_a_moment_without_a_zone_is_local_time_and_is_said(capsys: pytest.CaptureFixture[str]) -> None:
     assert times.future("--not-before", "2025-11-26 11:00", NOW) == NOW
-    assert capsys.readouterr().err == "--not-before 2025-11-26 11:00 is local time, 2025-11-26T10:00:00.000Z\n"
+    assert "local time (2025-11-26T10:00:00.000Z)" in capsys.readouterr().err
     assert times.past("--since", "2025-11-26", NOW) == NOW - 11 * 3_600
     assert times.zoned("--since", "2025-11-26") == "2025-11-26T00:00:00+01:00"
     assert times.zoned("--since", "10m") == "10m"
@@ -72,7 +72,7 @@ def test_a_moment_without_a_zone_is_local_time_and_is_said(capsys: pytest.Captur
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize("text", ["2025-10-26T02:30", "2025-03-30T02:30"])
 def test_an_hour_that_is_there_twice_or_never_needs_its_zone(text: str) -> None:
-    with pytest.raises(typer.BadParameter, match="say the zone"):
+    with pytest.raises(typer.BadParameter, match="UTC offset"):
         times.future("--not-before", text, NOW)
 
 
@@ -81,7 +81,7 @@ def test_digits_that_are_a_day_or_milliseconds_are_no_duration(capsys: pytest.Ca
     """20251126 s would be 234 days."""
     assert times.future("--not-before", "20251127", NOW) == NOW + 13 * 3_600
     assert times.past("--since", "20251126", NOW) == NOW - 11 * 3_600
-    assert "is local time" in capsys.readouterr().err
+    assert "local time" in capsys.readouterr().err
     for read in (times.past, times.future):
         assert read("--since", "1764151200250", NOW) == NOW + 0.25
         with pytest.raises(typer.BadParameter, match="not a time"):
@@ -90,7 +90,7 @@ def test_digits_that_are_a_day_or_milliseconds_are_no_duration(capsys: pytest.Ca
 
 def test_a_capital_m_that_may_mean_months_is_said(capsys: pytest.CaptureFixture[str]) -> None:
     assert times.seconds("--keep-dead", "6M") == 360
-    assert capsys.readouterr().err == "--keep-dead 6M is 6m, minutes; a month is 30d\n"
+    assert capsys.readouterr().err.startswith("--keep-dead 6M means 6m")
     assert times.seconds("--keep-dead", "10 Min") == 600
     assert times.seconds("--keep-dead", "10m") == 600
     assert capsys.readouterr().err == ""

@@ -17,7 +17,7 @@ REFUSED = InvalidRequest.of
         (
             ["submit", "-t", "a", "--id", "xyz"],
             REFUSED("id", "xyz", "must be a UUID: a string, 16 bytes or a uuid.UUID"),
-            "--id 'xyz': write a UUID, as uuidgen prints it",
+            "--id 'xyz': must be a UUID, such as the output of `uuidgen`",
         ),
         (["submit", "-t", "a", "--attempt-timeout", "0"], REFUSED("timeout", 0.0, "must be more"), "--attempt-timeout '0': must be more"),
         (["submit", "-t", "a", "--tag", ""], REFUSED("tags", "", "text of 1 .. 128 characters"), "--tag '': text of 1 to 128 characters"),
@@ -25,7 +25,7 @@ REFUSED = InvalidRequest.of
 )  # fmt: skip
 def test_a_field_is_named_as_its_option(args: list[str], error: InvalidRequest, says: str) -> None:
     result = run(FakeClient(submit=error), *args)
-    assert (result.exit_code, result.stderr.splitlines()[-1]) == (2, f"tq: {says}")
+    assert (result.exit_code, result.stderr.splitlines()[-1]) == (2, f"tq: invalid {says}")
 
 
 def test_a_field_that_was_not_typed_has_its_own_name() -> None:
@@ -54,19 +54,19 @@ def test_white_space_that_was_copied_with_a_name_is_left_away() -> None:
 def test_bounds_in_milliseconds_are_durations() -> None:
     error = REFUSED("timeout_ms", 0, "must be a whole number 1 to 86400000")
     result = run(FakeClient(set_queue=error), "queues", "set", "mail", "--attempt-timeout", "0")
-    assert result.stderr == "tq: --attempt-timeout '0': must be 1ms to 1d\n"
+    assert result.stderr == "tq: invalid --attempt-timeout '0': must be 1ms to 1d\n"
 
 
 @pytest.mark.parametrize(
     ("args", "says"),
     [
-        (["list", "--limit", "many"], "'many': write a whole number of at least 1"),
-        (["list", "--limit", "0"], "'0': write a whole number of at least 1"),
-        (["worker", "m", "--concurrency", "1.5"], "'1.5': write a whole number from 1 to 1,000"),
-        (["submit", "-t", "a", "--delay", "5", "--not-before", "5m"], "give --delay or --not-before, not both"),
-        (["list", "--brokers", "http://b:1"], "write HOST:PORT, without http://"),
-        (["cancel", ""], "'' is not an id"),
-        (["list", "-o", "csv"], "'csv': write table, json or yaml"),
+        (["list", "--limit", "many"], "'many' must be an integer of at least 1"),
+        (["list", "--limit", "0"], "'0' must be an integer of at least 1"),
+        (["worker", "m", "--concurrency", "1.5"], "'1.5' must be an integer from 1 to 1,000"),
+        (["submit", "-t", "a", "--delay", "5", "--not-before", "5m"], "--delay and --not-before"),
+        (["list", "--brokers", "http://b:1"], "unsupported scheme http://"),
+        (["cancel", ""], "'' is not a task ID"),
+        (["list", "-o", "csv"], "'csv' is not an output format"),
     ],
 )
 def test_a_wrong_use_says_what_to_write(args: list[str], says: str) -> None:

@@ -69,13 +69,13 @@ def test_a_slow_disk_is_no_problem_of_elections_where_there_are_none() -> None:
 
 def test_what_died_is_told_by_kind_with_the_command_that_runs_it_again() -> None:
     (problem,) = problems_of(WELL, [attrs.evolve(MAIL, dead=412)], (WORKER,), [DEAD])
-    assert str(problem) == "412 tasks failed for good: Away in shop/mail.py:send"
+    assert str(problem) == "412 dead tasks: Away in shop/mail.py:send"
     assert (
         problem.command
         == "tq retry --state dead --queue mail --type send --error smtplib.Away --place shop/mail.py:send"
     )
     (problem,) = problems_of(WELL, [attrs.evolve(MAIL, dead=1)], (WORKER,), None)
-    assert str(problem) == "1 task of mail failed for good"
+    assert str(problem) == "1 dead task in queue mail"
 
 
 @pytest.mark.parametrize("change", [{}, {"dead": 1, "pending": {}}, {"settings": QueueSettings(max_length=1)}])
@@ -141,5 +141,5 @@ def test_that_there_are_no_workers_is_told_once() -> None:
         attrs.evolve(MAIL, name="idle", pending={}),
     ]
     (problem,) = problems_of(WELL, waiting, ())
-    assert str(problem) == "No worker is connected, and 14 tasks wait in 2 queues"
+    assert str(problem) == "No worker is connected, and 14 tasks are pending in 2 queues"
     assert problem.since == 50.0

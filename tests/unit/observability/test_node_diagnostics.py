@@ -37,14 +37,14 @@ def cluster(*standings: str, **more: dict[str, Any]) -> dict[str, Any]:
     [
         ({"standing": "votes"}, ""),
         ({}, ""),
-        ({"standing": "spare", "copy": None}, "a spare, without a vote"),
+        ({"standing": "spare", "copy": None}, "non-voting standby"),
         (
             {"standing": "joins", "copy": copy(whole=None)},
-            "votes when it is up to date: the leader is preparing a snapshot",
+            "joining: the leader is preparing a snapshot",
         ),
         (
             {"standing": "joins", "copy": copy(GIB, 3 * GIB + GIB // 2, left_s=125)},
-            "votes when it is up to date: has 1.0 of 3.5 GiB, about 2\xa0min left",
+            "joining: has 1.0 of 3.5 GiB, about 2\xa0min left",
         ),
         ({"standing": "votes", "copy": copy(70, 900)}, "has 70 of 900 bytes"),
     ],
@@ -86,14 +86,14 @@ def test_who_waits_is_added_by_one_line() -> None:
     lost = new | {"id": "n6", "reachable": False, "reason": "silence"}
     known = {"newcomers": [{"id": "n4", **new}, {"id": "n5", **new}, lost]}
     ready, away, down = problems(cluster(*THREE, n1=known, n3=DOWN))
-    assert (str(ready), ready.command) == ("n4 and n5 wait to be added to the cluster", "tq cluster add n4 n5")
-    assert str(away).startswith("n6 waits to be added, but says that it listens at n4:7380, where it cannot be reached")
+    assert (str(ready), ready.command) == ("n4 and n5 are waiting to be added to the cluster", "tq cluster add n4 n5")
+    assert str(away).startswith("n6 is waiting to be added, but cannot be reached at its announced address n4:7380")
     assert down.command == "tq cluster add n4 n5"
 
 
 def test_a_new_node_waits_for_a_voter_that_is_away() -> None:
     _, joins, _ = problems(cluster(*THREE, "joins", "joins", n3=DOWN))
-    assert joins.text.endswith("when n3 can be reached, or was removed")
+    assert joins.text.endswith("when n3 can be reached again or has been removed")
 
 
 def test_who_is_sent_a_copy_is_not_down() -> None:
@@ -111,7 +111,7 @@ def test_all_files_that_differ_are_told_once() -> None:
     old = {"listed": ["n1", "n2"]}
     (problem,) = problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
     assert "on n1 and n2" in problem.text
-    assert problem.action == "list n1, n2 and n3 there"
+    assert problem.action == "list n1, n2 and n3 in cluster.peers"
     waits = {"id": "n9", "reachable": True, "reason": None}
     told = problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
     assert [problem.code for problem in told] == ["waiting"]
@@ -119,9 +119,26 @@ def test_all_files_that_differ_are_told_once() -> None:
 
 def test_only_those_that_vote_are_a_majority() -> None:
     """n3 is down and so are two that follow: the rest accepts work."""
-    assert "n1 leads term 3" in headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
-    assert "NO MAJORITY, 1 of 3 nodes" in headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
-    assert "n1 was REMOVED" in headline(cluster("removed", *THREE))
+    assert "Leader: n1 (term 3)" in headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
+    assert "no quorum: n1 can reach only 1 of 3" in headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
+    assert "no longer includes n1" in headline(cluster("removed", *THREE))
+
+
+@pytest.mark.parametrize(
+    ("status", "verdict"),
+    [
+        (cluster(*THREE), "Healthy"),
+        (cluster("votes") | {"may_lose": 0}, "Healthy"),
+        (cluster(*THREE, "spare", n4=DOWN), "Healthy"),
+        (cluster(*THREE) | {"may_lose": 0}, "Degraded"),
+        (cluster(*THREE, "votes", "votes", n5=DOWN), "Degraded"),
+        (cluster(*THREE, n2={"disk_is_low": True}), "Degraded"),
+        (cluster(*THREE, n2=DOWN, n3=DOWN), "Unavailable"),
+        (cluster("removed", *THREE), "Removed"),
+    ],
+)
+def test_the_headline_starts_with_the_verdict(status: dict[str, Any], verdict: str) -> None:
+    assert headline(status).startswith(f"{verdict}. ")
 
 
 def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
@@ -132,7 +149,7 @@ def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
 def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
     (problem,) = problems(cluster("votes", n1={"listed": ["n1", "n2", "n3"]}))
     assert "n2 and n3" in problem.text
-    assert problem.action != "list n1 there"
+    assert problem.action != "list n1 in cluster.peers"
 
 
 @pytest.mark.parametrize(

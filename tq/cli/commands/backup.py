@@ -71,16 +71,20 @@ def backup(
             head = _write(client, here.now, file)
     else:
         if here.is_terminal():
-            fail("standard output is a terminal: name a file, or pipe this into a program", USAGE)
+            fail("cannot write a backup to a terminal. Give a file name, or pipe the output into a program", USAGE)
         if common.output is not Format.TABLE:
-            fail("standard output takes the backup: leave --output out", USAGE)
+            fail(
+                "cannot use --output when the backup is written to standard output. Omit --output, or give a file name",
+                USAGE,
+            )
         with connect(context, common) as client:
             _see_all(client)
             head = _pipe(client, here.now)
     if common.output is Format.TABLE:
         made = times.moment(head.time_ms / 1000)
         say(
-            f"{'whole: ' if verify else ''}backup of cluster {head.name} at entry {head.index}, {made}, {head.size:,} bytes"
+            f"{'verified' if verify else 'wrote'} a backup of cluster {head.name} from {made} (log index "
+            f"{head.index}, {head.size:,} bytes)"
         )
     else:
         render.document(_facts(head), common.output)
@@ -93,7 +97,7 @@ def opened(file: Path) -> IO[bytes]:
     try:
         return file.open("rb")
     except OSError as error:
-        fail(f"{file} cannot be read: {error.strerror}", USAGE)
+        fail(f"cannot read {file}: {error.strerror}", USAGE)
 
 
 def _facts(head: Head) -> dict[str, Any]:
@@ -122,12 +126,14 @@ def _check_target(file: Path) -> None:
 
     if file.exists():
         if not file.is_file():
-            fail(f"{file} is not a file; for a pipe, write -", USAGE)
+            fail(f"{file} is not a regular file. To write the backup to a pipe, use - as FILE", USAGE)
         try:
             with file.open("rb") as older:
                 read_head(older)
         except (DataDamaged, OSError):
-            fail(f"{file} already exists and is not a backup: name another file", USAGE)
+            fail(
+                f"{file} already exists and is not a backup, so it was not overwritten. Choose another file name", USAGE
+            )
 
 
 def _write(client: Any, now: Callable[[], float], file: Path) -> Head:
@@ -136,7 +142,7 @@ def _write(client: Any, now: Callable[[], float], file: Path) -> Head:
         with replacing(file) as target:
             return _copy_again(client, now, target)
     except OSError as error:
-        raise ResourceFailed(f"{file} cannot be written: {error.strerror}; there is no backup") from error
+        raise ResourceFailed(f"cannot write {file}: {error.strerror}. No backup was created") from error
 
 
 def _copy_again(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
@@ -157,7 +163,7 @@ def _pipe(client: Any, now: Callable[[], float]) -> Head:
     try:
         return _copy(client, now, sys.stdout.buffer)
     except NotFound:
-        fail("the connection to the broker was lost, and the file is incomplete: run this again")
+        fail("the connection to the broker was lost, so the backup is incomplete. Run the command again")
     except BrokenPipeError:
         close_output()
         fail("the program that reads the backup has stopped, so the backup is incomplete")
@@ -179,7 +185,8 @@ def _copy(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
         part = client.read_backup()
     except Unsupported as error:
         raise Unsupported(
-            "this broker's version of tq cannot make backups: upgrade it, or name another node with --brokers"
+            "this broker's version of tq does not support backups. Upgrade it, or connect to another node with "
+            "--brokers"
         ) from error
     while part.size is None:
         part = client.read_backup(part.backup)

@@ -58,7 +58,11 @@ def cancel(
     """
     grace_s, wait_s = times.seconds("--grace", grace), times.seconds("--wait", wait)
     if wait_s is not None and not ids:
-        raise typer.BadParameter("needs ids; with a filter, check with tq list --state running", param_hint="--wait")
+        raise typer.BadParameter(
+            "this option requires task IDs. After cancelling with a filter, check progress with `tq list --state "
+            "running`",
+            param_hint="--wait",
+        )
     with connect(context, common) as client:
         bulk = _Cancels(context, common.output, client, "cancel", grace=grace_s)
         bulk.wait_s = wait_s
@@ -66,7 +70,7 @@ def cancel(
 
 
 class _Cancels(Bulk):
-    kind = "live"
+    kind = "unfinished"
     wait_s: float | None = None
 
     def change_where(self, given: Given, limit: int | None, as_of: float | None, dry_run: bool, yes: bool) -> None:

@@ -114,17 +114,22 @@ def issue(
     signing = load_signing()
     _check_name("NAME", name)
     if name in ("ca", ".", "..") or "/" in name:
-        raise typer.BadParameter(f'"{name}" cannot be the name of its files', param_hint="NAME")
+        raise typer.BadParameter(
+            f'{name!r} cannot be used as a file name. It must not contain "/" or be "ca", "." or ".."',
+            param_hint="NAME",
+        )
     for one in host:
         check_host(one)
     try:
         signer, key = (user_files.pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}; create a CA with tq certs ca first") from error
+        raise ConfigError(
+            f"cannot read {error.filename}: {error.strerror}. Create a CA first with `tq certs ca`"
+        ) from error
     try:
         pair = signing.issue(signer, key, name, host, world(context).now(), days)
     except (ValueError, TypeError) as error:
-        raise ConfigError(f"{folder / 'ca.pem'} and ca.key cannot sign: {error}") from error
+        raise ConfigError(f"cannot sign a certificate with {folder / 'ca.pem'} and ca.key: {error}") from error
     _write(folder, name, pair, replace)
     _tell(folder, name, pair, output)
 
@@ -143,7 +148,9 @@ def load_signing() -> ModuleType:
 def _check_name(option: str, name: str) -> None:
     completion.check_name(option, name)
     if len(name) > NAME_CHARS_MAX:
-        raise typer.BadParameter(f"at most {NAME_CHARS_MAX} characters", param_hint=option)
+        raise typer.BadParameter(
+            f"the name has {len(name)} characters, but the maximum is {NAME_CHARS_MAX}", param_hint=option
+        )
 
 
 def check_host(host: str) -> None:
@@ -154,7 +161,7 @@ def check_host(host: str) -> None:
     except ValueError:
         bare = ""
     if bare != host or len(host) > HOST_CHARS_MAX or "/" in host or host.count(":") == 1:
-        raise typer.BadParameter(f'"{host}": a name or an IP address, without a port', param_hint="--host")
+        raise typer.BadParameter(f"{host!r} must be a host name or an IP address, without a port", param_hint="--host")
 
 
 def _write(folder: Path, name: str, pair: Pair, replace: bool) -> None:
@@ -162,13 +169,13 @@ def _write(folder: Path, name: str, pair: Pair, replace: bool) -> None:
     files = {folder / f"{name}.key": (pair.key, 0o600), folder / f"{name}.pem": (pair.certificate, 0o644)}
     there = [str(file) for file in files if file.exists()]
     if there and not replace:
-        fail(f"{there[0]} already exists, and nothing was written: --replace renews it", USAGE)
+        fail(f"{there[0]} already exists, so nothing was written. Pass --replace to overwrite it", USAGE)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for file, (data, mode) in files.items():
             atomic_write.replace(file, data, mode)
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+        raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
 def _tell(folder: Path, name: str, pair: Pair, output: Format) -> None:

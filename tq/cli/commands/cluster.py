@@ -16,6 +16,7 @@ from tq.cli.base import (
     Every,
     Format,
     Watch,
+    Wide,
     World,
     connect,
     every_seconds,
@@ -39,10 +40,13 @@ COLUMNS = (
     "id", "role", "reachable", "term", "leader", "last", "commit", "applied", "checkpointed", "lag", "disk_free", "sync_p99",
     "clock_offset", "uptime", "version", "address", "revision", "standing", "copy", "last_term",
 )  # fmt: skip
-SHOWN = (
-    "id", "role", "standing", "copy", "address", "lag", "disk_free", "sync_p99", "clock_offset", "uptime", "applied", "commit", "last", "last_term",
-    "checkpointed", "term", "leader", "version", "revision",
+SHOWN = ("id", "role", "standing", "address", "lag", "copy", "disk_free", "uptime", "version")
+WIDE = (
+    *SHOWN, "revision", "sync_p99", "clock_offset", "applied", "commit", "last", "last_term", "checkpointed", "term",
+    "leader",
 )  # fmt: skip
+MEMBERSHIP_LABELS = {"votes": "voter", "joins": "joining", "spare": "standby", "leaves": "leaving", "waits": "waiting"}
+"""Terminal labels for the values of a node's ``standing`` field."""
 LOOK_S = 5.0
 
 Seen = tuple[dict[str, Any], list["Problem"]]
@@ -71,18 +75,19 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def status(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
+def status(
+    context: typer.Context, watch: Watch = False, every: Every = None, wide: Wide = False, common: Common = COMMON
+) -> None:
     """Show the health of the cluster: the leader, the state of each node, any problems, and how many node failures the
     cluster can tolerate.
 
     Any node can report on the whole cluster. The "lag" column is the number of Raft log entries that a node is behind.
-    The "standing" column is its membership status: a voter, joining (it becomes a voter when it is up to date), a
-    non-voting standby ("spare"), leaving, or waiting to be added. The "copy" column shows the progress of a node that
-    is still copying the cluster's data.
+    The "membership" column is voter, joining (it becomes a voter when it is up to date), standby (non-voting), leaving,
+    or waiting (to be added). The "copy" column shows the progress of a node that is still copying the cluster's data.
 
-    The log columns show the index and term of the node's newest entry ("last" and "last term"), the newest entry stored
-    by a quorum ("commit"), the newest entry visible to clients of that node ("applied"), and the newest entry written
-    to its on-disk store ("checkpointed").
+    --wide adds disk sync latency, clock offset and the log columns: the index and term of the node's newest entry
+    ("last" and "last term"), the newest entry stored by a quorum ("commit"), the newest entry visible to clients of
+    that node ("applied"), and the newest entry written to its on-disk store ("checkpointed").
 
     Example: tq cluster-status --watch
     """
@@ -94,7 +99,7 @@ def status(context: typer.Context, watch: Watch = False, every: Every = None, co
             found = uniform(client.cluster_status())
             return found, problems(client, found)
 
-        look(here, common.output, every_s, ask, _document, lambda seen, _lines_max: _draw(here, *seen))
+        look(here, common.output, every_s, ask, _document, lambda seen, _lines_max: _draw(here, *seen, wide))
 
 
 @reports_errors
@@ -131,7 +136,7 @@ def wait_ready(
             0 if common.verbose else float("inf"),
         )
     if missing:
-        fail(f"not ready within {times.span(patience)}: {missing}", FAILED)
+        fail(f"the cluster was not ready within {times.span(patience)}: {missing}", FAILED)
     if common.output is Format.TABLE:
         say(headline(found))
     else:
@@ -162,9 +167,13 @@ def transfer(
     if common.output is not Format.TABLE:
         render.document({"leader": leader}, common.output)
     elif node in (None, leader):
-        say(f"{leader} leads now")
+        say(f"{leader} is now the leader")
     else:
-        fail(f"{leader} leads now, not {node}: there was an election in the meantime", FAILED)
+        fail(
+            f"{leader} became the leader instead of {node}, because an election took place during the transfer. Run "
+            "the command again",
+            FAILED,
+        )
 
 
 def _document(seen: Seen) -> dict[str, Any]:
@@ -172,13 +181,16 @@ def _document(seen: Seen) -> dict[str, Any]:
     return {**found, "problems": render.plain(wrong)}
 
 
-def _draw(here: World, found: dict[str, Any], wrong: list[Problem]) -> None:
+def _draw(here: World, found: dict[str, Any], wrong: list[Problem], wide: bool) -> None:
     from tq.observability.node_diagnostics import newcomers
 
     nodes = found.get("nodes", [])
     say(headline(found))
     waiting = [{"role": "waiting", "standing": "waits", **node} for node in newcomers(found)]
-    render.rows(here, Format.TABLE, [_row(node) for node in [*nodes, *waiting]], COLUMNS, SHOWN)
+    rows = [_row(node) for node in [*nodes, *waiting]]
+    if here.is_terminal():
+        rows = [{**row, "standing": MEMBERSHIP_LABELS.get(row["standing"], row["standing"])} for row in rows]
+    render.rows(here, Format.TABLE, rows, COLUMNS, WIDE if wide else SHOWN, wide=wide)
     names = {node["id"] for node in nodes}
     for problem in wrong:
         if problem.about in names:
@@ -188,10 +200,13 @@ def _draw(here: World, found: dict[str, Any], wrong: list[Problem]) -> None:
 
 
 def to_type(problem: Problem) -> str:
-    """What to do about nodes, where that is more than another look."""
+    """Return the problem's suggested fix as a sentence to append to its text, or an empty string."""
     from tq.observability.node_diagnostics import LOOK
 
-    return "" if problem.command == LOOK else f"; {problem.action}: {problem.command}"
+    if not problem.action:
+        return ""
+    command = "" if problem.command in ("", LOOK) else f": `{problem.command}`"
+    return f". {problem.action[0].upper()}{problem.action[1:]}{command}"
 
 
 ADDS = ("even", "waiting")

@@ -32,7 +32,16 @@ from tq.cli.output import render
 from tq.cli.wait_ready import POLL_S, Status, uniform
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model.enums import NOT_TRIED, NodeStanding, listed
-from tq.observability.node_diagnostics import copied, is_down, newcomers, rejection, removed, vote_condition, why
+from tq.observability.node_diagnostics import (
+    copied,
+    is_down,
+    may_lose,
+    newcomers,
+    rejection,
+    removed,
+    vote_condition,
+    why,
+)
 from tq.util.shell_quote import command as typed
 
 ARRIVES_S: Final = 5.0
@@ -89,7 +98,7 @@ def add(
             return
         for node in replaced:
             empty = f"{node} is a member, but is running with an empty data directory"
-            confirm(context, yes, f"{empty}. Give up its old directory permanently?")
+            confirm(context, yes, f"{empty}. Permanently discard its old data directory?")
         if new:
             confirm(context, yes, f"Add {listed(new)}?")
         # No request is sent for other members: it would replace a directory that became empty after the confirmation.
@@ -143,11 +152,11 @@ def remove(
             confirm(context, yes, f"Remove {listed(members)}?")
         change.request(client.remove_node, members)
         plan, status = change.follow(lambda plan, _status: not set(change.nodes) & set(plan["members"]))
-        gone = "is no longer a member: stop its broker"
+        gone = "is no longer a member. Stop its broker"
         if len(change.nodes) > 1:
-            gone = "are no longer members: stop their brokers"
+            gone = "are no longer members. Stop their brokers"
         until = _future_voters(plan)
-        soon = f" until {listed(until)} vote{_s(until)}. Wait for that with `tq cluster wait-ready`" if until else ""
+        soon = f" until {listed(until)} can vote. Wait for that with `tq cluster wait-ready`" if until else ""
         say(f"{listed(change.nodes)} {gone}{_tolerance(plan, status)}{soon}")
 
 
@@ -176,7 +185,7 @@ class Change:
         try:
             found: Plan = self._retry(partial(self._client.plan_nodes, **changes))
         except Unsupported as error:
-            fail(f"{error.message}. Upgrade the nodes first: tq cluster roll")
+            fail(f"{error.message}. Upgrade the nodes first with `tq cluster roll`")
         return found
 
     def is_settled(self, plan: Plan, dry_run: bool) -> bool:
@@ -245,7 +254,8 @@ def _check_running(status: Status, members: Collection[str]) -> None:
     for node in status["nodes"]:
         if node["id"] in members and is_down(node):
             fail(
-                f"cannot add {node['id']}: it is already a member, but cannot be reached ({why(node['reason'])}). Start "
+                f"cannot add {node['id']}: it is already a member, but cannot be reached ({why(node['reason'])}). "
+                "Start "
                 "its broker. If the broker is running, its log shows why it cannot connect. Nothing was changed"
             )
 
@@ -286,28 +296,27 @@ def _added(plan: Plan, status: Status, names: Sequence[str]) -> Iterator[str]:
     """Describe the outcome of ``tq cluster add``."""
     voting = [name for name in names if name in plan["voters"]]
     if voting:
-        yield f"{listed(voting)} vote{_s(voting)}{_tolerance(plan, status)}"
+        yield f"{listed(voting)} {_are(voting, 'voter')}{_tolerance(plan, status)}"
     following = [name for name in names if name not in voting]
     if not following:
         return
-    follows = f"{listed(following)} follow{_s(following)} without a vote"
+    follows = f"{listed(following)} {_are(following, 'non-voting follower')}"
     away = [name for name in plan["voters"] if name in _down(status)]
     if not away:
-        yield f"{follows}, as a spare"
+        yield f"{follows}, on standby to replace a removed voter"
         return
     command = typed("tq cluster remove" + " {}" * len(away), *away)
     yield (
-        f"{follows}. {listed(away)} cannot be reached, and no voter is added meanwhile. To replace {listed(away)} "
+        f"{follows}. No voter is added while {listed(away)} cannot be reached. To replace {listed(away)} "
         f"permanently, run `{command}`"
     )
 
 
 def _tolerance(plan: Plan, status: Status) -> str:
-    """Return ``; 1 node may fail``, or nothing if the status came from a removed node."""
+    """Return a sentence about the cluster's fault tolerance, or nothing if the status came from a removed node."""
     if removed(status):
         return ""
-    count = _spare(plan["voters"], _down(status))
-    return f"; {count or 'no'} node{'' if count == 1 else 's'} may fail"
+    return f". The cluster {may_lose(_spare(plan['voters'], _down(status)))}"
 
 
 def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
@@ -315,24 +324,24 @@ def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
     stay_down = [node for node in down if node not in plan["replaced"]]
     *between, last = plan["steps"] or [plan["voters"]]
     worst = min(between, key=lambda voters: (_spare(voters, down), len(voters)), default=None)
-    yield f"  {'':10}{'vote':>6}{'may fail':>11}"
+    yield f"  {'stage':10}{'voters':>6}{'failures tolerated':>20}"
     for when, voters, away in (
         ("now", plan["voters"], down),
-        ("meanwhile", worst, down),
-        ("afterwards", last, stay_down),
+        ("during", worst, down),
+        ("after", last, stay_down),
     ):
         if voters is not None:
-            yield f"  {when:10}{len(voters):>6}{_spare(voters, away):>11}"
+            yield f"  {when:10}{len(voters):>6}{_spare(voters, away):>20}"
     if stay_down:
         yield f"{listed(stay_down)} cannot be reached"
     if dry_run and plan["replaced"]:
-        yield f"the old data directory of {listed(plan['replaced'])} would be given up permanently"
+        yield f"the old data directory of {listed(plan['replaced'])} would be permanently discarded"
 
 
 def _spare(voters: list[str], down: Collection[str]) -> int:
     return max(0, sum(1 for voter in voters if voter not in down) - len(voters) // 2 - 1)
 
 
-def _s(names: list[str]) -> str:
-    """Return the ending of a verb whose subject is ``names``."""
-    return "s" if len(names) == 1 else ""
+def _are(names: list[str], noun: str) -> str:
+    """Return "is a NOUN" or "are NOUNs", to follow a list of ``names``."""
+    return f"is a {noun}" if len(names) == 1 else f"are {noun}s"

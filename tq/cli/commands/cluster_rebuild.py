@@ -58,22 +58,26 @@ def rebuild(
     node, others = settings.node.id, [peer for peer in settings.cluster.peers if peer.id != settings.node.id]
     if not others:
         fail(
-            f"{node} is a single node, so no other node has its data. Run tq restore with a backup; with an empty "
-            "directory it starts without its old tasks"
+            f"cannot rebuild {node}: it is a single node, so no other node has its data. Restore a backup with `tq "
+            "restore`, or start the node with an empty data directory and lose its tasks"
         )
     with _opened(settings) as disk:
         if directory.is_done(disk, node):
-            say(f"{node} is already rebuilt. Start its broker: it fetches everything from the others")
+            say(f"{node} is already rebuilt. Start its broker, which will copy all data from the other nodes")
             return
         brokers = brokers or reach(world(context), settings, [peer.client for peer in others])
         with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
             client.replace_node(node, None)
             confirm(
                 context, yes,
-                f"Give up the data of {node} in {disk.root}? The files are moved aside, and the cluster never accepts them again.",
+                f"Discard the data of {node} in {disk.root}? The files are moved aside, and the cluster never accepts "
+                "them again.",
             )  # fmt: skip
             _take_place(disk, node, lambda incarnation: client.replace_node(node, incarnation))
-    say(f"{node} is admitted with an empty directory. Start its broker: it fetches everything from the others")
+    say(
+        f"{node} can now rejoin the cluster with an empty data directory. Start its broker, which will copy all data "
+        "from the other nodes"
+    )
 
 
 @contextmanager
@@ -87,7 +91,8 @@ def _opened(settings: Config) -> Iterator[RealDisk]:
         yield disk
     except OSError as error:
         raise StorageFailed(
-            f"{settings.node.data_dir}: {error.strerror or error}; run it again when that is fixed"
+            f"cannot rebuild {settings.node.data_dir}: {error.strerror or error}. Fix the problem and run the command "
+            "again"
         ) from error
     finally:
         disk.unlock()
@@ -102,8 +107,8 @@ def _take_place(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, An
         incarnation, aside = directory.begin(disk, RealRandom(), node)
     if aside is not None:
         say(
-            f"the old files are in {disk.root}/{aside} now; remove them when the node is up to date and the others have"
-            " lost nothing"
+            f"moved the old files to {disk.root}/{aside}. Delete them once this node is up to date and you have "
+            "confirmed that the other nodes lost no data"
         )
     answer = admit(incarnation)
     with as_owner(disk.root):

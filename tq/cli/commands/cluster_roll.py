@@ -101,7 +101,7 @@ def roll(
             return
         if not yes:
             say(plan)
-        confirm(context, yes, "Run this, one after the other?")
+        confirm(context, yes, "Run these commands, one node at a time?")
         rolling.run()
 
 
@@ -138,24 +138,50 @@ class Rolling:
         ids = _ids(nodes)
         for name in self.names:
             if name not in ids:
-                fail(f"there is no node {name}, but {listed(ids)}. Is the whole command in quotes?", USAGE)
+                fail(
+                    f"the cluster has no node {name}. Its nodes are {listed(ids)}. If {name} is part of COMMAND, put "
+                    "the whole command in quotes",
+                    USAGE,
+                )
         if len(ids) > 1 and not _PLACE.search(self.command):
-            fail("the command would do the same each time: write {host}, {id} or {address} into it", USAGE)
+            fail(
+                "COMMAND would be identical for every node. Include one of the placeholders {host}, {id} or {address}",
+                USAGE,
+            )
         left = self.left()
         if not self._can_spare(left[0]):
             down = [node["id"] for node in nodes if not node["reachable"]]
-            way = [f"Start {listed(down)}, or begin there: {self._again([*down, *_ids(left)])}"] if down else []
-            fail("\n".join(["the cluster cannot spare a node now, so nothing was done", *_status(self.found), *way]))
+            way = (
+                [
+                    f"Start {listed(down)}, or restart the unreachable nodes first with: "
+                    f"{self._again([*down, *_ids(left)])}"
+                ]
+                if down
+                else []
+            )
+            fail(
+                "\n".join(
+                    [
+                        "cannot start a rolling restart: the cluster would have no quorum while a node restarts. "
+                        "Nothing was changed",
+                        *_status(self.found),
+                        *way,
+                    ]
+                )
+            )
         if len(self._voters) == 1:
-            only = "the only node" if len(ids) == 1 else "the only node that votes"
-            say(f"{self._voters[0]} is {only}: clients and workers wait while it restarts")
+            only = "the only node" if len(ids) == 1 else "the only voter"
+            say(f"{self._voters[0]} is {only}, so clients and workers will wait while it restarts")
         for node in nodes:
             if self.names or node in left:
                 continue
             if node["reachable"]:
-                say(f"{node['id']} has {_build(node)} already: its turn comes only if the others get another version")
+                say(
+                    f"{node['id']} already runs {_build(node)}. It is restarted only if the other nodes are upgraded "
+                    "to a different version"
+                )
             else:
-                say(f"{node['id']} is left out: it cannot be reached")
+                say(f"skipping {node['id']}, because it cannot be reached")
 
     def left(self) -> list[Node]:
         """Whose turn is to come: first who is down, for that costs nothing, and the leader last."""
@@ -179,14 +205,14 @@ class Rolling:
             except (Stopped, TqError) as error:
                 self._stop(node, str(error), FAILED)
             except KeyboardInterrupt:
-                self._stop(node, f"interrupted; what has begun on {node['id']} may go on there", INTERRUPTED)
+                self._stop(node, f"interrupted. The command may still be running on {node['id']}", INTERRUPTED)
             self.done.append(node["id"])
 
     def _turn(self, node: Node) -> None:
         id, was = node["id"], _build(node)
         others = _ids([other for other in self.found["nodes"] if other["reachable"] and other is not node])
         if not self._can_spare(node):
-            raise Stopped(f"the cluster cannot spare {id} now")
+            raise Stopped(f"cannot restart {id}: the cluster would lose its quorum")
         if len(self._voters) > 1 and self._leads(node):
             self.client.transfer_leadership()
         if node["reachable"]:
@@ -197,8 +223,8 @@ class Rolling:
             raise Stopped(f"the command for {id} failed with exit code {code}")
         self._wait([*others, id], id, begun)
         now = next(_build(other) for other in self.found["nodes"] if other["id"] == id)
-        before = "" if not node["reachable"] else " as before" if was == now else f", was {was}"
-        say(f"{id}: {now}{before}; up to date after {times.span(self.here.now() - begun)}")
+        before = "" if not node["reachable"] else " (unchanged)" if was == now else f" (was {was})"
+        say(f"{id} restarted with version {now}{before} and was up to date after {times.span(self.here.now() - begun)}")
 
     def _wait(self, ids: list[str], restarted: str = "", begun: float = 0.0) -> None:
         """Until these are up to date, and this one has started since then."""
@@ -213,15 +239,15 @@ class Rolling:
         found, lacking = wait_ready.wait(self.here, self.client, missing, self.within_s, self.silent_s)
         self.found = found or self.found
         if lacking:
-            raise Stopped(f"not up to date within {times.span(self.within_s)}: {lacking}")
+            raise Stopped(f"the nodes were not up to date within {times.span(self.within_s)}: {lacking}")
 
     def _lacking(self, found: Status, node: Node, begun: float) -> str:
         if not node["reachable"]:
             return f"{node['id']} cannot be reached: {node['reason']}"
         if node["uptime_ms"] >= (self.here.now() - begun) * 1000:
-            return f"{node['id']} has not restarted since the command for it began"
+            return f"{node['id']} has not restarted since its command was run"
         if node["leader"] != found["cluster"]["leader"]:
-            return f"{node['id']} does not follow the leader yet"
+            return f"{node['id']} is not following the leader yet"
         return ""
 
     def _leads(self, node: Node) -> bool:
@@ -243,8 +269,8 @@ class Rolling:
         except TqError as error:
             state = [error.message]
         left = list(dict.fromkeys([node["id"], *_ids(self.left())]))
-        done = f"done: {listed(self.done)}; " if self.done else ""
-        way = f"{done}left: {listed(left)}. When {node['id']} is well, go on with: {self._again(left)}"
+        done = f"Restarted: {listed(self.done)}. " if self.done else ""
+        way = f"{done}Remaining: {listed(left)}. When {node['id']} is healthy, resume with: {self._again(left)}"
         fail("\n".join([why, *state, way]), code)
 
     def _again(self, names: list[str]) -> str:
@@ -262,7 +288,8 @@ def filled(command: str, node: Node) -> str:
         name, text = place[1], values[place[1]]
         if not _PLAIN.fullmatch(text) or (name != "id" and host in EVERY_ADDRESS):
             fail(
-                f"{text!r} cannot stand for {{{name}}} of {node['id']}: use another of {{host}}, {{id}} and {{address}}"
+                f"cannot substitute {text!r} for {{{name}}} of {node['id']}: it is a wildcard address or is not safe "
+                f"in a shell command. Use a different placeholder ({{host}}, {{id}} or {{address}})"
             )
         return shlex.quote(text)
 

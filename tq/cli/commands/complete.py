@@ -50,6 +50,6 @@ def complete(
         is_new = client.complete(full, data, content_type=payload.JSON) if error is None else client.fail(full, error)
         state = "completed" if error is None else "dead"
         if common.output is Format.TABLE:
-            render.put(world(context), state if is_new else f"{state}, as it was")
+            render.put(world(context), state if is_new else f"already {state}")
         else:
             render.document({"id": full, "state": state, "new": is_new}, common.output)

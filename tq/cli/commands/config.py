@@ -123,21 +123,31 @@ def init(
 
     sizes = [size for size in CLUSTER_SIZES if size]
     if nodes not in sizes:
-        raise typer.BadParameter(f"{nodes}: one of {', '.join(map(str, sizes))}", param_hint="--nodes")
+        raise typer.BadParameter(
+            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, sizes))}", param_hint="--nodes"
+        )
     completion.check_name("--name", name)
     if host:
         if nodes != 1:
-            raise typer.BadParameter("with --host there is a node for each of them", param_hint="--nodes")
+            raise typer.BadParameter(
+                "this option cannot be combined with --host, which creates one node per host", param_hint="--nodes"
+            )
         if more and alone is not None:
-            raise typer.BadParameter("not with --from: the cluster is there already", param_hint="--add")
+            raise typer.BadParameter(
+                "this option cannot be combined with --from. Use --add to extend a cluster, or --from to expand a "
+                "single node",
+                param_hint="--add",
+            )
         _init_machines(context, folder, host, None if more else name, alone, later or [])
         return
     if more or alone is not None:
-        raise typer.BadParameter("name the machines with --host", param_hint="--add" if more else "--from")
+        raise typer.BadParameter(
+            "this option requires a --host for each node", param_hint="--add" if more else "--from"
+        )
     group = node_files.nodes(nodes)
     there = [node.file for node in group if os.path.exists(folder / node.file)]
     if there:
-        fail(f"{folder / there[0]} already exists, and nothing was written: name another folder", USAGE)
+        fail(f"{folder / there[0]} already exists, so nothing was written. Choose another directory", USAGE)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if nodes > 1:
@@ -145,14 +155,17 @@ def init(
         for node in group:
             (folder / node.file).write_text(node_files.text(node, group, name), encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+        raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for node in group:
         load(folder / node.file, {})
         echo(command("tq broker --config {}", folder / node.file))
     addresses = ",".join(node.listen for node in group)
-    say(f"written; start {'the broker' if nodes == 1 else 'each broker in a terminal'} with the command above")
+    say(
+        "wrote the configuration. Start "
+        f"{'the broker with the command' if nodes == 1 else 'each broker in its own terminal with the commands'} above"
+    )
     if nodes > 1:
-        say(f"then, for clients and workers: export TQ_BROKERS={addresses}")
+        say(f"then run `export TQ_BROKERS={addresses}` so that clients and workers can find the cluster")
 
 
 def _machine(text: str) -> Machine:
@@ -167,7 +180,8 @@ def _machine(text: str) -> Machine:
     certs.check_host(host.strip("[]"))
     if not port.isascii() or not port.isdigit() or not 0 < int(port) <= PORT_MAX:
         raise typer.BadParameter(
-            f"{text!r}: the port must be 1 to {PORT_MAX:,}; the next three are taken, too", param_hint="--host"
+            f"the port in {text!r} must be from 1 to {PORT_MAX}, because the node also uses the next three ports",
+            param_hint="--host",
         )
     return Machine(host.strip("[]"), int(port))
 
@@ -190,16 +204,24 @@ def _init_machines(
         machines[0] = attrs.evolve(machines[0], alone=first)
         name = first.config.cluster.name
         if machines[0].port not in (None, machines[0].ports[0]):
-            raise typer.BadParameter(f"{hosts[0]}: its clients know port {machines[0].ports[0]}", param_hint="--host")
+            raise typer.BadParameter(
+                f"{hosts[0]!r} must use port {machines[0].ports[0]}, because the existing node's clients connect to "
+                "that port",
+                param_hint="--host",
+            )
     names = [machine.name for machine in machines]
     if name is not None and (len(hosts) not in CLUSTER_SIZES or len(set(names)) < len(names)):
-        raise typer.BadParameter("name 1, 3, 5 or 7 different machines", param_hint="--host")
+        raise typer.BadParameter(
+            f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
+        )
     signing = certs.load_signing()
     signer_files = () if name is None else (config_init.SIGNER_KEY, config_init.SIGNER)
     there = [file for file in (*signer_files, *names) if os.path.exists(folder / file)]
     if there:
-        advice = "name another folder" if name is not None else "copy it to its machine, or delete it first"
-        fail(f"{folder / there[0]} already exists, and nothing was written: {advice}", USAGE)
+        advice = (
+            "Choose another directory" if name is not None else "Copy it to its machine, or delete it and try again"
+        )
+        fail(f"{folder / there[0]} already exists, so nothing was written. {advice}", USAGE)
     now_s = world(context).now()
     try:
         if name is None:
@@ -210,7 +232,7 @@ def _init_machines(
             config_init.write_signer(folder, shared.signer)
         written = config_init.write(folder, machines, shared, signing, now_s, later)
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+        raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for file in written:
         load(file, {})
         echo(str(file))
@@ -218,14 +240,21 @@ def _init_machines(
         if len(shared.peers) == 1:
             only = shared.peers[0].id
             say(
-                f"{only} needs the same cluster.peers: copy them into its configuration, and restart it before you go on"
+                f"{only} needs the same cluster.peers as the new nodes. Copy the list into its configuration and "
+                "restart it before you continue"
             )
-        say(f"written; copy each folder to its machine, start the brokers there, and then: {_add(names)}")
+        say(
+            "wrote the configuration. Copy each directory to its machine, start the brokers there, and then run "
+            f"`{_add(names)}`"
+        )
         return
     if first is not None:
         _tell_first(machines[0], alone, written[0])
-        say(f"then copy the other folders to their machines, start the brokers there, and then: {_add(names[1:])}")
-        say("delete images of the first machine from before: one that is started would work beside the cluster")
+        say(f"next, copy the other directories to their machines, start the brokers there, and run `{_add(names[1:])}`")
+        say(
+            "delete old VM snapshots of the first machine. A broker started from one would run as a separate single "
+            "node"
+        )
         return
     if all(machine.is_here for machine in machines):
         brokers = ",".join(f"tqs://{machine.at(machine.ports[0])}" for machine in machines)
@@ -233,18 +262,25 @@ def _init_machines(
             "tq cluster-status --brokers {} --ca-file {} --api-key-file {}",
             brokers, folder / config_init.SIGNER, folder / names[0] / config_init.ADMIN_KEY,
         )  # fmt: skip
-        say(f"written; start tq broker --config FILE with each of these, then: {look}")
+        say(
+            "wrote the configuration. Run `tq broker --config FILE` for each file above, and then check the cluster "
+            f"with `{look}`"
+        )
         return
-    say("written; copy each folder to its machine, and start tq broker --config broker.toml there")
-    say(f"keep {folder / config_init.SIGNER_KEY} elsewhere: it can issue certificates that nodes and clients trust")
+    say("wrote the configuration. Copy each directory to its machine, and run `tq broker --config broker.toml` there")
+    say(
+        f"store {folder / config_init.SIGNER_KEY} securely, outside the cluster. Anyone who has it can issue "
+        "certificates that nodes and clients trust"
+    )
 
 
 def _tell_first(machine: Machine, before: Path | None, now: Path) -> None:
     assert machine.alone is not None
     node = machine.alone.config.node
     say(
-        f"written. {node.id} goes on with its data in {node.data_dir}: put what is in {now.parent} in the place of {before} on"
-        f" {machine.host}, and restart its broker. Clients on that machine need neither TLS nor a key before you say so there"
+        f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {before} "
+        f"with the files in {now.parent} and restart the broker. Clients on that machine can connect without TLS or "
+        "an API key until you set tls.clients and auth.required to true"
     )
 
 
@@ -268,9 +304,9 @@ def check(config: File = None, output: Output = Format.TABLE) -> None:
     for text in unread(os.environ):
         say(text)
     if output is Format.TABLE:
-        echo("the configuration is usable")
+        echo("the configuration is valid")
         if config is None:
-            say("no file was read: name one with --config FILE")
+            say("only environment variables and defaults were checked. To check a file, pass --config FILE")
     else:
         render.document({"usable": True}, output)
 
@@ -282,14 +318,14 @@ def read_as_broker(found: Config, warn: Callable[[str], object] = say) -> None:
 
     data = Path(found.node.data_dir)
     if os.path.exists(data) and not os.path.isdir(data):
-        raise ConfigError(f'node.data_dir = "{data}" cannot be used: Not a directory')
+        raise ConfigError(f'cannot use node.data_dir = "{data}": it is not a directory')
     from tq.broker.server import addresses
 
     addresses.check(found, warn)
     if len(found.cluster.peers) > 1 and read_secret(found.cluster.secret_file).startswith(MARKS):
         warn(
-            f"{found.cluster.secret_file} begins with a byte-order mark, which is part of the secret: it must be the same file"
-            " on each node"
+            f"{found.cluster.secret_file} begins with a byte-order mark, which counts as part of the secret. Make "
+            "sure that every node has an identical copy of the file"
         )
 
 

@@ -100,7 +100,9 @@ def read(folder: Path, signing: Any) -> Shared:
     """Of the cluster whose folders are there: each stands for a node. Raises ConfigError, OSError."""
     found = [load(file, {}).config for file in sorted(folder.glob(f"*/{CONFIG}"))]
     if not found:
-        raise ConfigError(f"{folder} has no folder of a node: name the one that tq config init --host has written")
+        raise ConfigError(
+            f"{folder} contains no node directories. Pass the directory that `tq config init --host` created"
+        )
     peers = tuple(peer for config in found for peer in config.cluster.peers if peer.id == config.node.id)
     signer = signing.Pair((folder / SIGNER).read_bytes(), (folder / SIGNER_KEY).read_bytes(), 0)
     cluster = found[0].cluster
@@ -130,7 +132,7 @@ def write(
     try:
         ClusterSection(peers=peers)
     except ValueError as error:
-        raise ConfigError(f"{error}; nothing was written") from error
+        raise ConfigError(f"{error}. Nothing was written") from error
     hosts = [parse_address("client", peer.client)[0] for peer in peers]
     names = list(dict.fromkeys([*hosts, *later, *LOCAL]))
     signer = shared.signer
@@ -156,27 +158,30 @@ def text(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: boo
     peers = "".join(f'    {{id = "{one.id}", peer = "{one.peer}", client = "{one.client}"}},\n' for one in nodes)
     client, peer, metrics = machine.ports
     listen = machine.at if machine.is_here else "0.0.0.0:{}".format
-    page = "" if machine.port is None else f'\n[http]\nlisten = "127.0.0.1:{machine.port + 3}"  # the web UI\n'
+    page = "" if machine.port is None else f'\n[http]\nlisten = "127.0.0.1:{machine.port + 3}"  # Serves the web UI.\n'
     data = "data" if machine.is_here else DATA
-    clients = "clients = true  # though nobody else can come\n" if machine.is_here else ""
+    clients = (
+        "clients = true  # Requires TLS even though the node listens only on this machine.\n" if machine.is_here else ""
+    )
     required = "required = true\n" if machine.is_here else ""
     if machine.alone is not None:
         data, page = machine.alone.config.node.data_dir, first_node.kept(machine.alone)
         clients, required = first_node.DOORS
     return f"""\
-# Of the broker on {machine.name}. Every key, what it is for and its value here: tq config show --config {CONFIG} -v
+# Configuration for the broker on {machine.name}.
+# To list all settings with their values and descriptions, run `tq config show --config {CONFIG} -v`.
 
 [node]
 id = {_quoted(machine.id)}
 data_dir = {_quoted(data)}
-listen = "{listen(client)}"  # clients and workers
-peer_listen = "{listen(peer)}"  # the other nodes
-metrics_listen = "{listen(metrics)}"  # /metrics, /health/live, /health/ready
+listen = "{listen(client)}"  # Clients and workers connect here.
+peer_listen = "{listen(peer)}"  # The other nodes connect here.
+metrics_listen = "{listen(metrics)}"  # Serves /metrics, /health/live and /health/ready.
 
 [cluster]
 name = {_quoted(name)}
 secret_file = "{node_files.SECRET}"
-peers = [  # the same list on each node
+peers = [  # Use the same list on every node.
 {peers}]
 # Whether empty nodes may create a new cluster. It should be "false" on every node once the cluster exists.
 bootstrap = "{str(is_new).lower()}"

@@ -96,7 +96,7 @@ def _list(context: typer.Context, common: Common) -> None:
     else:
         render.rows(here, common.output, [_flat(one) for one in found], COLUMNS)
     if not found and common.output is Format.TABLE:
-        say("there are no schedules: tq cron set makes one, and so does @app.cron in the code of an app")
+        say("there are no schedules. Create one with `tq cron set`, or with @app.cron in your code")
 
 
 def _plain(one: Any) -> dict[str, Any]:
@@ -132,7 +132,7 @@ def _lines(here: World, one: Any) -> list[dict[str, Any]]:
     if one.last_at is not None:
         last = f"{one.last_error or one.last_state or 'purged'} {times.ago(one.last_at, here.now())} ago"
     first = {
-        "name": one.name, "next": _paused(one) or ("" if one.next else "over"), "last": last, "expression": one.expression, "tz": one.tz,
+        "name": one.name, "next": _paused(one) or ("" if one.next else "no more runs"), "last": last, "expression": one.expression, "tz": one.tz,
         "type": one.type, "queue": one.queue, "skipped": one.skipped, "missed": one.missed,
     }  # fmt: skip
     rows = [
@@ -224,9 +224,13 @@ def set_(
             name, expression, type, sent.data, tz=tz, queue=queue, **read(SCHEDULE, said, now=now), **fields
         )
     following = ", ".join(_local(done, epoch) for epoch in done.next)
-    _changed(common.output, done, f"{name} runs at {following}" if following else f"{name} has no more runs")
+    _changed(
+        common.output,
+        done,
+        f"schedule {name} runs next at {following}" if following else f"schedule {name} has no more runs",
+    )
     if done.paused is not None:
-        say(f"{name} is {_paused(done)}; {command('tq cron resume {}', name)} ends it")
+        say(f"schedule {name} is {_paused(done)}. Resume it with `{command('tq cron resume {}', name)}`")
 
 
 @reports_errors
@@ -247,10 +251,11 @@ def remove(
     with connect(context, common) as client:
         before = client.get_cron(name)
         client.remove_cron(name)
-    _changed(common.output, before, f"{name} is removed")
+    _changed(common.output, before, f"removed schedule {name}")
     if before.workers:
         say(
-            f"{name} is in the code of {before.workers} running workers, and comes back with the next that starts; tq cron pause lasts"
+            f"schedule {name} is defined in the code of running workers ({before.workers}), so the next worker that "
+            "starts creates it again. Use `tq cron pause` to keep it from running"
         )
 
 
@@ -271,7 +276,7 @@ def pause(
     """
     with connect(context, common) as client:
         done = client.pause_cron(name, reason)
-    _changed(common.output, done, f"{name} is paused; {command('tq cron resume {}', name)} ends it")
+    _changed(common.output, done, f"paused schedule {name}. Resume it with `{command('tq cron resume {}', name)}`")
 
 
 @reports_errors
@@ -284,8 +289,8 @@ def resume(context: typer.Context, name: Name, common: Common = COMMON) -> None:
     """
     with connect(context, common) as client:
         done = client.resume_cron(name)
-    following = _local(done, done.next[0]) if done.next else "no time any more"
-    _changed(common.output, done, f"{name} runs next at {following}")
+    following = f"It runs next at {_local(done, done.next[0])}" if done.next else "It has no more runs"
+    _changed(common.output, done, f"resumed schedule {name}. {following}")
 
 
 @reports_errors
@@ -350,7 +355,7 @@ def sync(
 
     app = import_errors.load_told(app_path.name(module)).app
     if not hasattr(app, "crons"):
-        fail(f"{module} has no tq.App")
+        fail(f"{module} does not define a tq.App, so it has no schedules to register")
     specs = app.crons
     names = {spec.name for spec in specs}
     with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
@@ -358,15 +363,15 @@ def sync(
             with client.register_worker(app.handlers.types, app.queues, name="tq-cron-sync") as session:
                 for spec, error in zip(specs, session.declare_crons(specs), strict=True):
                     if error is not None:
-                        fail(f"{spec.name}: {error.message}")
-            echo_line(f"declared: {', '.join(sorted(names))}")
+                        fail(f"cannot register schedule {spec.name}: {error.message}")
+            echo_line(f"registered: {', '.join(sorted(names))}")
         if not prune:
             return
         left = [one.name for one in client.crons() if not one.by_hand and not one.workers and one.name not in names]
         if dry_run or not left:
-            echo_line(f"would remove: {', '.join(left)}" if left else "nothing to remove")
+            echo_line(f"would remove: {', '.join(left)}" if left else "no schedules to remove")
             return
-        confirm(context, yes, one_line(f"Remove {', '.join(left)}?"))
+        confirm(context, yes, one_line(f"Remove the schedules {', '.join(left)}?"))
         for name in left:
             try:
                 client.remove_cron(name)

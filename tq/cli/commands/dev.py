@@ -158,15 +158,21 @@ def run(
 
     if kill is not None or start is not None:
         if kill is not None and start is not None:
-            raise typer.BadParameter("give --kill or --start, not both")
+            raise typer.BadParameter("--kill and --start cannot be combined")
         brokers = listen or os.environ.get("TQ_BROKERS") or f"127.0.0.1:{limits.PORT_CLIENT}"
         echo(order(brokers, "start" if kill is None else "kill", (kill or start or "").strip().lower()))
         return
     if nodes not in SIZES:
-        raise typer.BadParameter(f"{nodes}: one of {', '.join(map(str, SIZES))}", param_hint="--nodes")
+        raise typer.BadParameter(
+            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, SIZES))}", param_hint="--nodes"
+        )
     data = None if data is None else Path(at_home(str(data), Path()))
     if data is not None and nodes == 1 and os.path.exists(data / "n1.toml"):
-        raise typer.BadParameter(f"{data} has the data of a cluster: add --nodes", param_hint="--data")
+        raise typer.BadParameter(
+            f"{data} contains the data of a multi-node cluster. Pass --nodes with that cluster's size, or choose "
+            "another directory",
+            param_hint="--data",
+        )
 
     for variable in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
         os.environ.pop(variable, None)  # its brokers know no keys, and speak plain text
@@ -195,7 +201,9 @@ def configure(folder: Path, places: Sequence[Places]) -> None:
     from tq.system import RealRandom
 
     if os.path.exists(folder / "store"):
-        raise ConfigError(f"{folder} has the data of a single broker: take another folder for a cluster")
+        raise ConfigError(
+            f"{folder} contains the data of a single broker. Choose another --data directory for a cluster"
+        )
     group = [node_files.Node(place.name, place.listen, place.peer, place.metrics) for place in places]
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -203,7 +211,7 @@ def configure(folder: Path, places: Sequence[Places]) -> None:
         for node in group:
             (folder / node.file).write_text(node_files.text(node, group, "dev"), encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+        raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
 # ---- a line for each task that ends ---------------------------------------------------------------------
@@ -270,5 +278,5 @@ class Ends:
     def flush(self) -> None:
         """Say how many had no line."""
         if self._lines > LINES_A_SECOND:
-            self._tell(f"and {self._lines - LINES_A_SECOND:,} more in that second")
+            self._tell(f"and {self._lines - LINES_A_SECOND:,} more task events in that second (not shown)")
         self._lines = 0

@@ -89,10 +89,10 @@ def doctor(
     wrong = sum(1 for row in found if row["state"] == "wrong")
     if common.output is Format.TABLE:
         for row in found:
-            mark = render.painted(here, "WRONG", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<5}"
+            mark = render.painted(here, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
             place = f"{row['node']}: {row['about']}: " if row["node"] else ""
             render.tell(here, f"{mark} {place}{safe(row['text'])}")
-        say(f"{wrong or 'nothing'} wrong")
+        say(f"{wrong or 'no'} problem{'' if wrong == 1 else 's'} found")
     else:
         render.document({"wrong": wrong, "findings": found}, common.output)
     if wrong:
@@ -117,7 +117,7 @@ def _of_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     except ConfigError as error:
         return None, [_row(None, "configuration", error.message, is_wrong=True)]
     node = settings.node.id
-    rows = [_row(node, "configuration", "a broker can start with it")]
+    rows = [_row(node, "configuration", "valid")]
     rows += [_row(node, "configuration", text, is_wrong=True) for text in warnings]
     for finding in broker_doctor.look(settings, RealClock(), is_deep=is_deep):
         if finding.text in warnings:
@@ -128,32 +128,33 @@ def _of_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
 
 def _of_cluster(client: Any, me: str | None, check_address: Callable[[Status, str], str | None]) -> Iterator[Row]:
     """Examine the cluster, and the membership and the announced address of ``me``, the node on this machine."""
-    from tq.observability.node_diagnostics import newcomers, rejection
+    from tq.observability.node_diagnostics import lacks_redundancy, newcomers, rejection
 
     try:
         status = uniform(client.cluster_status())
     except TqError as error:  # such as a key that it asks for; what was found on this machine is told all the same
         text = error.message
         if isinstance(error, BrokerUnavailable):
-            text += f"{'' if text.endswith('?') else '.'} Start it: tq broker --config FILE"
+            text += f"{'' if text.endswith('?') else '.'} Start the broker with `tq broker --config FILE`"
         yield _row(None, "cluster", text, is_wrong=True)
         return
     nodes, cluster = status["nodes"], status["cluster"]
     if cluster.get("waits"):
         yield _row(None, "forming", headline(status), is_wrong=True)
         return
-    is_short = len(nodes) > 1 and not status["may_lose"]
-    yield _row(None, "cluster", headline(status), is_wrong=not cluster.get("leader") or is_short)
+    yield _row(None, "cluster", headline(status), is_wrong=not cluster.get("leader") or lacks_redundancy(status))
     found = problems(client, status)
     troubled = {problem.about for problem in found}
     for node in nodes:
         if node["id"] not in troubled:
-            yield _row(node["id"], "status", f"{node['role']}, {node.get('lag') or 'no'} entries behind")
+            lag = f"log entries behind: {node['lag']:,}" if node.get("lag") else "up to date"
+            yield _row(node["id"], "status", f"{node['role']}, {lag}")
     names = {node["id"] for node in nodes}
     if me not in (None, *names, *(node["id"] for node in newcomers(status))):
         text = rejection(status, str(me)) or (
-            f"is no node of this cluster, and does not wait to be added: start its broker, then {typed('tq cluster add {}', me)}"
-            ". If it runs, its log says why it is not heard, as with another secret"
+            "not a member of this cluster, and not waiting to be added. Start its broker and run "
+            f"`{typed('tq cluster add {}', me)}`. If the broker is already running, its log shows why it cannot "
+            "connect, for example because its cluster secret differs"
         )
         yield _row(me, "status", text, is_wrong=True)
     if me is not None and (wrong_address := check_address(status, me)):
@@ -162,9 +163,7 @@ def _of_cluster(client: Any, me: str | None, check_address: Callable[[Status, st
         if problem.code in IN_HEADLINE:
             continue
         about_node = problem.about in names
-        text = (
-            problem.text + to_type(problem) if about_node else "; ".join(filter(None, [str(problem), problem.command]))
-        )
+        text = (problem.text if about_node else str(problem)) + to_type(problem)
         yield _row(
             problem.about if about_node else None, "status" if about_node else problem.code.replace("_", " "), text,
             is_wrong=about_node or not problem.about or problem.urgency == "now", well="note",
@@ -180,4 +179,4 @@ def _of_schedules(client: Any) -> Iterator[Row]:
         return
     for one in crons:
         if one.fault is not None:
-            yield _row(None, "schedule", f"{one.name} is {one.expression!r}: {one.fault}", well="note")
+            yield _row(None, "schedule", f"schedule {one.name} ({one.expression!r}): {one.fault}", well="note")

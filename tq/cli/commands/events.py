@@ -89,13 +89,14 @@ def _show(
 ) -> None:
     with events as happened:
         filters.say_doubt(client, queue, type)
-        say("waiting for events; Ctrl-C ends")
+        say("waiting for events. Press Ctrl-C to stop")
         is_complete = True
         for event in steadily(happened, lambda: client.list(limit=1)):
             if is_complete and not happened.complete:
                 is_complete = False
                 say(
-                    f"events are missing before {event.index}.{event.ordinal}: the broker keeps a bounded number of them"
+                    f"some events before position {event.index}.{event.ordinal} were missed, because the broker keeps "
+                    "only a limited number of recent events"
                 )
             _print(here, output, event)
             if left is not None:
@@ -142,11 +143,11 @@ def extra_words(event: Any, plain: str) -> str:
         case "snoozed", int():
             return f"for {times.span(extra / 1000)}"
         case "cancelling", int():
-            return f"within {times.span(extra / 1000)}"
+            return f"grace period {times.span(extra / 1000)}"
         case "crashed", int():
             return f"crash {extra}"
         case "stale_refused", int():
-            return f"of attempt with fence {extra}"
+            return f"result of an earlier attempt (fencing token {extra})"
         case "queue_paused", [by, reason]:
             return f"by {by}: {reason}" if reason else f"by {by}"
         case "queue_resumed", [by]:
@@ -157,7 +158,9 @@ def extra_words(event: Any, plain: str) -> str:
 def _checked(kinds: list[str]) -> list[str]:
     for kind in kinds:
         if kind not in EVENT_KINDS:
-            raise typer.BadParameter(f"{kind!r} is not a kind of event: {', '.join(EVENT_KINDS)}", param_hint="--kind")
+            raise typer.BadParameter(
+                f"{kind!r} is not an event kind. Use one of: {', '.join(EVENT_KINDS)}", param_hint="--kind"
+            )
     return kinds
 
 
@@ -166,5 +169,7 @@ def _position(text: str | None) -> tuple[int, int] | None:
         return None
     index, _dot, ordinal = text.partition(".")
     if not index.isdigit() or not ordinal.isdigit():
-        raise typer.BadParameter(f"{text!r}: write INDEX.ORDINAL, as events are printed", param_hint="--after")
+        raise typer.BadParameter(
+            f"{text!r} is not an event position. Use INDEX.ORDINAL, such as 8412.0", param_hint="--after"
+        )
     return int(index), int(ordinal)

@@ -55,7 +55,7 @@ def explain(context: typer.Context, id: filters.Id, common: Common = COMMON) -> 
 def _call(facts: dict[str, Any]) -> str:
     """As one would write it."""
     retries = (facts.get("celery") or {}).get("retries")
-    return f"{facts['type']}({facts['arguments']})" + (f", Celery's retry {retries}" if retries else "")
+    return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
 
 def near(client: Any, facts: dict[str, Any]) -> list[str]:
@@ -79,12 +79,12 @@ def timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
     """What happened when, the oldest first."""
     found = [(facts["created_at"], "submitted")] if facts.get("created_at") is not None else []
     if facts.get("history_dropped"):
-        found.append((facts["created_at"], f"… {facts['history_dropped']} older attempts are not kept"))
+        found.append((facts["created_at"], f"… {facts['history_dropped']} older attempts are no longer stored"))
     for row in facts.get("history", []):
         if row["ended_at"] is not None:
             found.append((row["ended_at"], _attempt(row)))
     if facts.get("state") == "running" and facts.get("started_at") is not None:
-        found.append((facts["started_at"], f"attempt {facts['attempt']} began on {facts['worker']}"))
+        found.append((facts["started_at"], f"attempt {facts['attempt']} started on {facts['worker']}"))
     elif facts.get("ended_at") is not None and facts.get("state") != "completed":
         reason = f" ({facts['reason']})" if facts.get("reason") else ""
         found.append((facts["ended_at"], f"{facts['state']}{reason}"))
@@ -93,14 +93,14 @@ def timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
 
 def _attempt(row: dict[str, Any]) -> str:
     if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # of a promise, which no worker runs
-        return f"answered by {row['worker']}" + (f": {row['error'][1]}"[:200] if row["error"] else "")
+        return f"{row['outcome']} by {row['worker']}" + (f": {row['error'][1]}"[:200] if row["error"] else "")
     said = row["outcome"].replace("_", " ")
     where = f" on {row['worker']}" if row["worker"] else ""
     took = f" after {times.span(row['ended_at'] - row['started_at'])}" if row["started_at"] is not None else ""
     error = f": {row['error'][0]}: {row['error'][1]}" if row["error"] else ""
     if row["outcome"] == "stale":
         count = f" ({row['times']} times)" if row["times"] > 1 else ""
-        return f"an outcome of an older attempt was refused{where}{count}"
+        return f"rejected a late result from an earlier attempt{where}{count}"
     return f"attempt {row['attempt']} {said}{where}{took}{error[:200]}"
 
 
@@ -110,78 +110,97 @@ def what_next(facts: dict[str, Any]) -> list[str]:
     if facts.get("members"):
         return groups.what_next(facts)
     failed = any(row["error"] for row in facts.get("history", []))
-    trace = [f"tq status {id} -v shows the traceback"] if failed else []
+    trace = [f"run `tq status {id} -v` to see the traceback"] if failed else []
     match facts["state"]:
         case "scheduled":
-            return [*trace, f"it runs by itself when it is due; tq cancel {id} cancels it"]
+            return [*trace, f"the task starts automatically when it is due. To cancel it, run `tq cancel {id}`"]
         case "waiting" if facts.get("reason") == "unanswered":
-            return [f"tq complete {id} JSON answers it"]
+            return [f"complete this promise with `tq complete {id} JSON`"]
         case "waiting" if question := facts.get("question"):
-            return [f"tq complete {question} JSON answers that; tq explain {question} shows what is asked"]
+            return [
+                f"complete the promise with `tq complete {question} JSON`. To see its details, run `tq explain "
+                f"{question}`"
+            ]
         case "waiting" if facts.get("reason") == "asleep":
-            return [f"it continues by itself, without a worker until then; tq cancel {id} cancels it"]
+            return [
+                f"the task resumes automatically and uses no worker while it sleeps. To cancel it, run `tq cancel {id}`"
+            ]
         case "waiting":
-            return [f"it continues when the tasks that it depends on have ended; tq cancel {id} cancels it"]
+            return [f"the task continues when its dependencies have finished. To cancel it, run `tq cancel {id}`"]
         case "pending":
             return _of_pending(facts, id, queue, type_)
         case "running":
             if facts.get("cancelling"):
-                return ["its handler was asked to stop; after its grace the task is cancelled in any case"]
-            return [f"tq status {id} --watch waits for its end; tq cancel {id} asks its handler to stop"]
+                return [
+                    "the task was asked to stop. If it is still running after the grace period, it is forcibly "
+                    "cancelled"
+                ]
+            return [
+                f"wait for the task to finish with `tq status {id} --watch`, or ask it to stop with `tq cancel {id}`"
+            ]
         case "completed":
-            return [f"tq status {id} shows its result"]
+            return [f"run `tq status {id}` to see the result"]
         case "dead" | "cancelled" if heir := facts.get("run_again_by"):
-            return [*trace, f"it goes on as another task: tq explain {heir} says where that one is"]
+            return [*trace, f"the task was rerun as a new task. Check that task with `tq explain {heir}`"]
         case "dead" | "cancelled" if facts.get("is_undone"):
             by_hand = [
-                f"do by hand what {type_} would have done" for _id, type_, _why in facts.get("refused_undos", ())
+                f"the compensation {type_} could not be submitted, so undo its step manually"
+                for _id, type_, _why in facts.get("refused_undos", ())
             ]
-            again = f"it cannot be retried, as what it did is undone; tq run-again {id} runs it again as a new task"
+            again = (
+                "the task cannot be retried because its steps were compensated. Run it as a new task with `tq "
+                f"run-again {id}`"
+            )
             return [*trace, *dict.fromkeys(by_hand), again]
         case "dead":
-            return [*trace, *_of_dead(facts), f"tq retry {id} runs it again, attempts from 0"]
+            return [*trace, *_of_dead(facts), f"retry the task with `tq retry {id}`, which resets its attempt count"]
         case "skipped" if facts.get("skipped_by") and facts.get("reason") == "unmet":
             return [
-                f"tq retry {facts['skipped_by'][0]} runs that one again, and takes along what was skipped because of it"
+                f"retry the dependency with `tq retry {facts['skipped_by'][0]}`, which also retries the tasks that "
+                "were skipped because of it"
             ]
         case "skipped":
-            return ["to run it in any case, submit it again without what it depends on"]
+            return ["to run the task anyway, submit it again without its dependencies"]
         case "cancelled" | "expired":
-            return [f"tq retry {id} runs it after all"]
+            return [f"to run the task anyway, use `tq retry {id}`"]
     return []
 
 
 def _of_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[str]:
     if facts.get("paused"):
-        return [command("tq queues resume {} continues it", queue)]
+        return [f"resume the queue with `{command('tq queues resume {}', queue)}`"]
     if facts.get("has_worker") is False:
         return [
-            f"start a worker that has a handler for {type_}: {command('tq worker MODULE --queues {}', queue)}",
-            "tq workers shows those that are connected, with their types and queues",
+            f"start a worker that can run {type_}: `{command('tq worker MODULE --queues {}', queue)}`",
+            "run `tq workers` to list the connected workers with their task types and queues",
         ]
     if limited := limit_advice(facts):
         text, to_run = limited
-        return [f"more workers do not help: {text}" + (f": {to_run}" if to_run else "")]
+        return [f"adding workers will not help: {text}" + (f" (`{to_run}`)" if to_run else "")]
     if facts.get("ahead"):
         return [
-            "tq queue-depth --watch shows whether the queue gets shorter; tq workers, whether all are busy",
-            "more workers, or a higher --concurrency, take more at a time",
+            "check whether the queue is shrinking with `tq queue-depth --watch`, and whether all workers are busy "
+            "with `tq workers`",
+            "to run more tasks concurrently, start more workers or raise their --concurrency",
         ]
-    return ["a free worker takes it at once: tq workers shows whether all are busy"]
+    return ["the task starts as soon as a worker has a free slot. Run `tq workers` to see whether all workers are busy"]
 
 
 def _of_dead(facts: dict[str, Any]) -> list[str]:
     match facts.get("reason"):
         case "poison":
             return [
-                'its handler may end the process that it runs in: see the worker\'s log, or run it with executor="process"'
+                'the task may be crashing its worker. Check the worker log, or isolate the task with executor="process"'
             ]
         case "deadline":
-            return ["its deadline, set at the submit, passed; a retry starts the deadline again"]
+            return ["the task missed the deadline that was set at submission. Retrying it restarts the deadline"]
         case "permanent":
-            return ["no retry can help before the error above is fixed"]
+            return ["the error above is permanent, so fix its cause before you retry the task"]
         case "futile":
-            return ["mend what the error above says, and retry it: it goes on where it stopped"]
+            return ["fix the error above and retry the task. It resumes where it stopped"]
         case "unmet":
-            return ["the error above names the task that it waited for; a retry runs that one again, too"]
+            return [
+                "the error above identifies the dependency that did not complete. Retrying this task also retries "
+                "that dependency"
+            ]
     return []

@@ -6,7 +6,7 @@ from typing import Any
 
 import typer
 
-from tq.cli.base import COMMON, Common, Every, Format, Watch, World, connect, every_seconds, reports_errors, world
+from tq.cli.base import COMMON, Common, Every, Format, Watch, Wide, World, connect, every_seconds, reports_errors, world
 from tq.cli.console import say
 from tq.cli.output import render
 from tq.cli.output.watch import look
@@ -14,7 +14,10 @@ from tq.cli.output.watch import look
 COLUMNS = (
     "dead", "retrying", "error", "place", "queue", "type", "first_at", "last_at", "message", "example",
 )  # fmt: skip
-SHOWN = ("dead", "retrying", "error", "place", "message", "type", "queue", "last_at", "first_at", "example")
+SHOWN = ("dead", "retrying", "error", "place", "message", "type", "last_at")
+WIDE = (*SHOWN, "first_at", "queue", "example")
+UNSHORTENED = ("error", "place")
+"""The columns that identify a group. Users copy them into --error and --place."""
 
 
 def add(app: typer.Typer) -> None:
@@ -22,7 +25,9 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def failures(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
+def failures(
+    context: typer.Context, watch: Watch = False, every: Every = None, wide: Wide = False, common: Common = COMMON
+) -> None:
     """Count dead and retrying tasks, grouped by error and code location.
 
     To retry one group, pass the values from its row to tq retry --type TYPE --error CLASS --place FILE:FUNCTION. A task
@@ -35,14 +40,16 @@ def failures(context: typer.Context, watch: Watch = False, every: Every = None, 
     with connect(context, common) as client:
         look(
             here, common.output, every_s, client.failures, lambda found: [render.plain(group) for group in found],
-            lambda found, lines_max: _draw(here, [render.plain(group) for group in found], lines_max),
+            lambda found, lines_max: _draw(here, [render.plain(group) for group in found], lines_max, wide),
         )  # fmt: skip
 
 
-def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None) -> None:
+def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
     if here.is_terminal():  # --error finds a class without its module, too
         found = [{**group, "error": group["error"].rpartition(".")[2]} for group in found]
     if found or not here.is_terminal():
-        render.rows(here, Format.TABLE, found, COLUMNS, SHOWN, lines_max)
+        render.rows(
+            here, Format.TABLE, found, COLUMNS, WIDE if wide else SHOWN, lines_max, wide=wide, unshortened=UNSHORTENED
+        )
     if not found:
-        say("nothing has failed")
+        say("there are no dead or retrying tasks")

@@ -19,10 +19,12 @@ if TYPE_CHECKING:
 SERIES = ("submitted", "completed", "failed", "died")
 GAUGES = ("waiting", "oldest")
 """Of all queues alone."""
+SERIES_LABELS = {"failed": "failed attempts", "died": "dead", "waiting": "pending", "oldest": "oldest pending"}
+"""Terminal labels for the series. Piped output keeps the field names."""
 HEIGHTS = "▁▂▃▄▅▆▇█"
 UNKNOWN = "·"
 CELLS_MAX = 60
-TEXT_CELLS = 24
+TEXT_CELLS = 30
 """Of a line, for the name and the total before the chart."""
 MARKS_SHOWN = 10
 STEPS = 12
@@ -45,7 +47,7 @@ def history(
     """Chart how many tasks were submitted, completed and failed in the last hour or day.
 
     The output also lists operational changes in that period, and the run times of each task type in the last hour. The
-    "slow" column is the 95th percentile (p95).
+    "p95" column ("slow" in piped output) is the 95th percentile.
 
     Example: tq history --day --queue mail
     """
@@ -58,11 +60,17 @@ def history(
     names = SERIES if queue is not None else (*SERIES, *GAUGES)
     cells = min(CELLS_MAX, max(1, here.size()[0] - TEXT_CELLS)) if here.is_terminal() else CELLS_MAX
     rows = [_row(name, getattr(found, name), cells) for name in names]
+    if here.is_terminal():
+        rows = [{**row, "name": SERIES_LABELS.get(name, name)} for name, row in zip(names, rows, strict=True)]
     render.rows(here, Format.TABLE, rows, ("name", "total", "chart"))
     _say_marks(here, found)
     _show_run_times(here, found, min(cells, STEPS))
     if all(value is None for value in found.submitted):
-        say("nothing is known yet: brokers count from their start" if queue is None else f"{queue} is not counted")
+        say(
+            "there is no history yet. Brokers record it only while they are running"
+            if queue is None
+            else f"there is no history for queue {queue}. It is kept only for the busiest queues"
+        )
 
 
 def _row(name: str, values: Sequence[float | None], cells: int) -> dict[str, object]:

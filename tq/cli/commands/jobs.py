@@ -95,8 +95,8 @@ def stop(context: typer.Context, id: Id, common: Common = COMMON) -> None:
     with connect(context, common) as client:
         job = client.stop_job(_full_id(client, id))
     if common.output is Format.TABLE:
-        was_over = "" if job.end in ("stopped", None) else f" was over before ({job.end})"
-        echo(f"{job.verb} {job.operation}{was_over or ' is stopped'}: {job.done:,} tasks done")
+        state = "stopped" if job.end in ("stopped", None) else f"had already finished ({job.end})"
+        echo(f"bulk {job.verb} {job.operation} {state}. Tasks changed: {job.done:,}")
     else:
         render.document(render.plain(job), common.output)
 
@@ -105,7 +105,7 @@ def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None) -> No
     if found or not here.is_terminal():
         render.rows(here, Format.TABLE, [_row(job) for job in found], COLUMNS, SHOWN, lines_max)
     if not found:
-        say("there are no jobs: tq retry, purge or cancel with a filter begins one")
+        say("there are no bulk operations. `tq retry`, `tq purge` and `tq cancel` start one when you pass a filter")
 
 
 def _row(job: dict[str, Any]) -> dict[str, Any]:
@@ -127,5 +127,7 @@ def _full_id(client: Any, text: str) -> str:
         return bare_id(text)
     found = [job.operation for job in client.jobs() if digits and job.operation.replace("-", "").startswith(digits)]
     if len(found) != 1:
-        raise NotFound(f"{'several jobs begin' if found else 'no job begins'} with {text!r}; see tq jobs")
+        raise NotFound(
+            f"the ID prefix {text!r} matches {'several' if found else 'no'} bulk operations. List them with `tq jobs`"
+        )
     return str(found[0])

@@ -80,7 +80,7 @@ def keys(
     if found or not here.is_terminal():
         render.rows(here, common.output, [_plain(key) for key in found], LIST_COLUMNS, LIST_COLUMNS)
     if not found:
-        say("there are no keys: tq keys create makes one")
+        say("there are no API keys. Create one with `tq keys create`")
 
 
 def _plain(key: Any) -> dict[str, Any]:
@@ -124,7 +124,7 @@ def create(
 
     completion.check_name("--name", name)
     if role not in ROLES:
-        raise typer.BadParameter(f"{role!r}: must be {', '.join(ROLES)}", param_hint="--role")
+        raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
     limits = read(KEY, said, {"rate": _a_second})
     with connect(context, common) as client:
         text = None
@@ -155,9 +155,12 @@ def new(
     from tq.system import RealRandom
 
     if file.exists():
-        fail(f"{file} already exists, and was not changed")
+        fail(f"{file} already exists and was not overwritten. Choose another file name")
     _write(file, api_keys.new(RealRandom()).text)
-    echo(f'{file}: write admin_key_file = "{file.name}" below [auth] of each node, with this file beside it')
+    echo(
+        f'wrote {file}. On each node, copy it next to the configuration file and set admin_key_file = "{file.name}" '
+        "under [auth]"
+    )
 
 
 @reports_errors
@@ -198,7 +201,10 @@ def _second(client: Any, key: str, file: Path) -> str:
     id = living(client.list_keys(), key).id
     old = _read(file)
     if old and old[0].id != id:
-        fail(f"{file} holds another key: nothing was done")
+        fail(
+            f"{file} contains a different API key, so nothing was changed. Pass this key's file or a new file as "
+            "--key-file"
+        )
     if len(old) > 1 and old[1].id == id:
         return old[1].text  # of the last time
     new = api_keys.new(RealRandom(), id)
@@ -220,11 +226,11 @@ def revoke(
     Example: tq keys revoke ci
     """
     key = id_of(key)
-    confirm(context, yes, f"Revoke {key}? Whoever has it is disconnected.")
+    confirm(context, yes, f"Revoke API key {key}? Clients and workers that use it will be disconnected.")
     with connect(context, common) as client:
         ended = client.revoke_key(key)
     if common.output is Format.TABLE:
-        echo_line(f"{ended.name} ({ended.id}) is revoked")
+        echo_line(f"revoked API key {ended.name} ({ended.id})")
     else:
         render.document(_plain(ended), common.output)
 
@@ -237,10 +243,10 @@ def _made(made: Any, key_file: Path | None, output: Format) -> None:
     if output is not Format.TABLE:
         render.document(row, output)
     elif key_file is None:
-        say(f"{made.name} ({made.role}): keep this key, it cannot be shown again")
+        say(f"store API key {made.name} (role {made.role}) now, because it cannot be shown again")
         echo(made.key)
     else:
-        echo_line(f"{made.name} ({made.role}): the key is in {key_file}")
+        echo_line(f"API key {made.name} (role {made.role}) is stored in {key_file}")
 
 
 def _a_second(rate: str | None) -> int | None:
@@ -248,7 +254,7 @@ def _a_second(rate: str | None) -> int | None:
         return None
     number, _slash, unit = rate.strip().partition("/")
     if unit not in ("", "s") or not number.isascii() or not number.isdecimal():
-        raise typer.BadParameter(f"{rate!r}: write it as 500/s", param_hint="--rate")
+        raise typer.BadParameter(f"{rate!r} is not a rate per second. Use a value such as 500/s", param_hint="--rate")
     return int(number)
 
 
@@ -275,14 +281,14 @@ def _text(file: Path) -> str:
     except FileNotFoundError:
         return ""
     except (OSError, ValueError) as error:
-        fail(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}")
+        fail(f"cannot read {file}: {getattr(error, 'strerror', None) or error}")
 
 
 def _write(file: Path, *keys: str) -> None:
     try:
         atomic_write.replace(file, "".join(f"{key}\n" for key in keys).encode())
     except OSError as error:
-        fail(f"{file} cannot be written: {error.strerror}")
+        fail(f"cannot write {file}: {error.strerror}")
 
 
 # ---- audit ---------------------------------------------------------------------------------------------
@@ -340,7 +346,7 @@ def audit(
     if rows or not here.is_terminal():
         render.rows(here, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
     if not rows:
-        say("no changes match")
+        say("no audit log entries match")
 
 
 def _words(facts: dict[str, Any]) -> str:

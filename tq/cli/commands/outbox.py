@@ -82,7 +82,7 @@ def outbox(
     found = open_database(database)
     if create:
         create_tables(database)
-        echo(f"{shown(database)} has an outbox")
+        echo(f"the outbox tables are ready in {shown(database)}")
     elif status:
         report = admin.report(found)
         if common.output is Format.TABLE:
@@ -90,11 +90,11 @@ def outbox(
         else:
             render.document(render.plain(report), common.output)
     elif retry_row is not None:
-        echo(f"to be sent again: {admin.retry(found, retry_row)}")
+        echo(f"rows marked to be sent again: {admin.retry(found, retry_row)}")
     elif drop_row is not None:
         which = "all rejected rows" if drop_row == admin.ALL else f"row {drop_row}"
         confirm(context, yes, f"Delete {which}? The tasks will never run.")
-        echo(f"removed: {admin.drop(found, drop_row)}")
+        echo(f"rows deleted: {admin.drop(found, drop_row)}")
     else:
         with connect(context, common) as client:
             relay = Relay(found, client)

@@ -30,7 +30,7 @@ from tq.model.admin_options import QUEUE
 from tq.model.task_options import Duration, Field
 from tq.util.shell_quote import command
 
-NO_QUEUES = "No queues yet. A queue appears with its first task."
+NO_QUEUES = "there are no queues yet. A queue is created when you submit its first task"
 DEFAULT_WORD = "default"
 """In place of a value: what holds without a setting."""
 
@@ -138,8 +138,13 @@ def pause(
     with connect(context, common) as client:
         doubt = completion.doubt(client, queue)
         done = client.pause(queue, reason=reason)
-    _changed(world(context), common.output, done, f"{queue} is paused; {command('tq queues resume {}', queue)} ends it")
-    _doubted(doubt, "it is paused anyway")
+    _changed(
+        world(context),
+        common.output,
+        done,
+        f"paused queue {queue}. Resume it with `{command('tq queues resume {}', queue)}`",
+    )
+    _doubted(doubt, "paused it anyway")
 
 
 @reports_errors
@@ -155,9 +160,9 @@ def resume(context: typer.Context, queue: Name, common: Common = COMMON) -> None
         doubt = "" if was_paused else completion.doubt(client, queue)
         done = client.resume(queue)
     _changed(
-        world(context), common.output, done, f"{queue} {'is not paused any more' if was_paused else 'was not paused'}"
+        world(context), common.output, done, f"resumed queue {queue}" if was_paused else f"queue {queue} was not paused"
     )
-    _doubted(doubt, "nothing was done")
+    _doubted(doubt, "nothing was changed")
 
 
 @reports_errors
@@ -181,16 +186,18 @@ def set_queue(
     """
     settings = {field.name: _setting(field, said[field.name]) for field in QUEUE if said[field.name] is not None}
     if not settings:
-        raise typer.BadParameter("name a setting, as in --max-length 10000; tq queues shows what is set")
+        raise typer.BadParameter(
+            "pass at least one setting, such as --max-length 10000. Run `tq queues` to see the current settings"
+        )
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
         doubt = completion.doubt(client, queue)
         done = client.set_queue(queue, **settings)
     words = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _settings(done).items())
     _changed(world(context), common.output, done, f"{queue}: {words or 'all settings are at their defaults'}")
-    _doubted(doubt, "it is set anyway")
+    _doubted(doubt, "saved the settings anyway")
     if settings.get("max_length") == 0:
-        say(f"{queue} takes no tasks now; --max-length default removes the bound")
+        say(f"queue {queue} now rejects all new tasks. To remove the limit, use --max-length default")
 
 
 def _setting(field: Field, text: str) -> Any:
@@ -206,15 +213,15 @@ def _setting(field: Field, text: str) -> Any:
     try:
         count = whole()(text.strip())
     except typer.BadParameter as error:
-        raise typer.BadParameter(f"{error.message}, or {DEFAULT_WORD}", param_hint=flag_of(field)) from None
+        raise typer.BadParameter(f"{error.message}, or {DEFAULT_WORD!r}", param_hint=flag_of(field)) from None
     return Retry(max_attempts=count) if field.name == "retry" else count
 
 
 def _doubted(doubt: str, what: str) -> None:
     """A queue that nobody knows may be meant, or a slip."""
     if doubt:
-        head, mark, hint = doubt.partition(";")
-        say(f"{head}: {what}{mark}{hint}")
+        head, mark, hint = doubt.partition(". Did you mean")
+        say(f"{head} ({what}){mark}{hint}")
 
 
 def _changed(here: World, output: Format, done: Any, said: str) -> None:

@@ -74,14 +74,14 @@ def restore(
     settings = load(config, os.environ).config
     data_dir = settings.node.data_dir
     if len(files) > 1 and (others := [file for file in files if not file.is_dir()]):
-        fail(f"{others[0]} is not a directory: give either one backup or only data directories", USAGE)
+        fail(f"{others[0]} is not a directory. Pass either one backup file, or one or more data directories", USAGE)
     with nullcontext() if files[0].is_dir() else opened(files[0]) as stream, as_owner(data_dir):
         disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
         try:
             done = _restore(stream or files, disk, settings.node.id, with_keys=not without_keys)
         except OSError as error:
             raise StorageFailed(
-                f"{error.filename or disk.root}: {error.strerror or error}; nothing was restored"
+                f"cannot access {error.filename or disk.root}: {error.strerror or error}. Nothing was restored"
             ) from error
         finally:
             disk.unlock()
@@ -109,14 +109,17 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
             roots.append(own)
         if len(roots) > 1:
             found = stopped_node.newest(roots, clock)
-            say(f"The newest first: {'; '.join(f'{root} has all up to {last}' for root, last in found.items())}")
+            say(
+                "data directories, newest first: "
+                f"{'; '.join(f'{root} is complete up to {last}' for root, last in found.items())}"
+            )
             roots = list(found)
         say(f"restoring {roots[0]} into {disk.root}")
         done = offline_restore.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
     if own is not None:
         written = max((path.stat().st_mtime for path in Path(own, "raft").glob("*.seg")), default=None)
-        until = "" if written is None else f" until {times.moment(written)}"
-        say(f"what {disk.root} had{until} is in {own} now; remove it when the new cluster works")
+        until = "" if written is None else f" (last written at {times.moment(written)})"
+        say(f"moved the previous contents of {disk.root}{until} to {own}. Delete them once the new cluster works")
     return done
 
 
@@ -126,13 +129,13 @@ def _tell(done: Restored, settings: Config) -> None:
     moment = times.moment(done.head.time_ms / 1000)
     if done.last is not None:
         moment += f", up to {done.last}"
-    say(f"{node} has the state of cluster {done.head.name} of {moment}: {counts or 'no'} tasks")
+    say(f"restored cluster {done.head.name} on {node} as of {moment}, with {counts or 'no'} tasks")
     if done.missing is not None:
         say(done.missing)
     if done.keys:
         say(
-            f"These keys are valid, as they were then: {', '.join(done.keys)}. If one has been revoked since then, "
-            "revoke it again"
+            f"These API keys were restored and are valid: {', '.join(done.keys)}. If you revoked any of them after "
+            "that time, revoke them again"
         )
     _tell_next_steps(node, _old_peers(node, done.head.members, peers), peers)
 
@@ -146,13 +149,15 @@ def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEn
     differs = bool(old) and set(old) != set(peers) and (len(old) > 1 or bool(peers))
     if differs:
         say(
-            f"The configuration has {listed([node, *others])}, but the old cluster had other nodes or addresses. To use "
-            "those, write this under [cluster] on each node before you start any broker:"
+            f"The configuration lists {listed([node, *others])}, but the old cluster had other nodes or addresses. To "
+            "use "
+            "the old ones, put this under [cluster] on each node before you start any broker:"
         )
         echo(node_files.peers(old))
     if len(peers) not in CLUSTER_SIZES:
         say(
-            f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each node, "
+            f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each "
+            "node, "
             "and add the others later with `tq cluster add`"
         )
     if not others:
@@ -160,7 +165,7 @@ def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEn
         return
     is_settled = not differs and len(peers) in CLUSTER_SIZES
     say(
-        f"Start the broker of {node}, and those of {listed(others) if is_settled else 'the other nodes'} with empty "
+        f"Start the broker of {node}, and start {listed(others) if is_settled else 'the other nodes'} with empty "
         "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
         "`tq cluster wait-ready`"
     )

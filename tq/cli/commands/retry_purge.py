@@ -92,7 +92,9 @@ def retry(
     """
     delay_s = times.seconds("--delay", delay) or 0.0
     if alone and not ids:
-        raise typer.BadParameter("goes with ids, not with a filter", param_hint="--alone")
+        raise typer.BadParameter(
+            "this option requires task IDs and cannot be used with filter options", param_hint="--alone"
+        )
     more = {"alone": True} if alone else {}
     with connect(context, common) as client:
         Bulk(context, common.output, client, "retry", delay=delay_s, **more).change(
@@ -125,7 +127,7 @@ def purge(
 class Bulk:
     """A change of many tasks, and what is told of it."""
 
-    kind = "ended"
+    kind = "finished"
     """The tasks that it may touch, in a word."""
 
     def __init__(self, context: typer.Context, output: Format, client: Any, verb: str, **more: Any) -> None:
@@ -142,7 +144,9 @@ class Bulk:
     ) -> None:
         """By ids, or all of a filter: whichever was given."""
         if as_of is not None and (ids or dry_run):
-            raise typer.BadParameter(f"does not go with {'ids' if ids else '--dry-run'}", param_hint="--as-of")
+            raise typer.BadParameter(
+                f"this option cannot be combined with {'task IDs' if ids else '--dry-run'}", param_hint="--as-of"
+            )
         if ids:
             filters.only_ids(given, limit)
             self._change_ids(filters.full_ids(self.client, ids), dry_run, yes)
@@ -206,7 +210,7 @@ class Bulk:
         render.rows(self.world, self.output, rows, LIST_COLUMNS, LIST_SHOWN)
         if groups:
             say(f"the {self.verb} would apply to {_with_members(self.client, groups)}")
-        say("nothing was done")
+        say("dry run: nothing was changed")
 
     def _show_what(self, given: Given, fields: dict[str, Any], limit: int | None) -> None:
         """What a change by filter would touch: count it, show the first."""
@@ -218,11 +222,11 @@ class Bulk:
         elif shown:
             render.rows(self.world, self.output, shown, LIST_COLUMNS, LIST_SHOWN)
         more = f", of which the first {len(shown)} are shown" if found.count > len(shown) else ""
-        say(f"would {self.verb} {_many(found)}{more}{_undone(found)}; nothing was done")
+        say(f"would {self.verb} {_many(found)}{more}{_undone(found)}. Dry run: nothing was changed")
         if found.count == 0:
             filters.say_doubt(self.client, given.queue, given.type)
         elif found.as_of is not None:
-            say(f"to touch nothing newer, add --as-of {times.moment(found.as_of)}")
+            say(f"to exclude tasks that are newer than this preview, add --as-of {times.moment(found.as_of)}")
 
     def _ask(self, given: Given, fields: dict[str, Any], limit: int | None, yes: bool) -> float | None:
         """Whether it may be done; of how many tasks, if somebody is there to read it.
@@ -247,16 +251,16 @@ class Bulk:
         else:
             render.document(self.document(job), self.output)
         if job.failed and job.stopped_by is None:
-            say(f"skipped {tasks(job.failed)} that cannot be {PAST[self.verb]}; `tq explain ID` shows why")
+            say(f"skipped {tasks(job.failed)} that cannot be {PAST[self.verb]}. Run `tq explain ID` to see why")
             self._suggest_run_again()
         elif job.done == 0:
             filters.say_doubt(self.client, given.queue, given.type)
         if job.stopped_by is not None:
-            fail(f"the job was stopped by {job.stopped_by}; what it had not reached is unchanged")
+            fail(f"the bulk operation was stopped by {job.stopped_by}. The remaining tasks are unchanged")
 
     def _suggest_run_again(self) -> None:
         if self.verb == "retry":
-            say("a task whose steps were compensated cannot be retried: `tq run-again ID` runs it as a new task")
+            say("a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task")
 
     def summary(self, job: Any) -> str:
         return f"{PAST[self.verb]} {tasks(job.done)}"
@@ -287,7 +291,7 @@ def _members(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
 
 
 def _undone(found: Any) -> str:
-    return f", and submit {found.undos:,} to undo what they did" if found.undos else ""
+    return f", and submit {tasks(found.undos)} to compensate their steps" if found.undos else ""
 
 
 def _many(found: Any) -> str:
@@ -309,7 +313,7 @@ class _JobProgress:
         if job.finished:
             return
         if known is None and is_of_broker(job):
-            say(f"job {job.operation}")
+            say(f"started bulk operation {job.operation}")
         if job.done == (0 if known is None else known.done):
             return
         text = f"{self._verb} {job.done:,} so far"
@@ -332,13 +336,19 @@ class _JobProgress:
     def _left(self) -> str:
         job = self._job
         if job is None:
-            return "No broker has answered, so it may or may not have started. It is safe to run it again."
+            return (
+                "interrupted before a broker responded, so the bulk operation may or may not have started. It is safe "
+                "to run the command again"
+            )
         done = f"{job.done:,} {self._verb} so far"
         if is_of_broker(job):
-            return f"stopped waiting; the broker continues: {done}. To stop it: tq jobs stop {job.operation}"
+            return (
+                f"stopped waiting, but the bulk operation continues ({done}). To stop it, run `tq jobs stop "
+                f"{job.operation}`"
+            )
         if job.verb == "cancel":
-            return f"stopped: {done}, and perhaps some more; the others are unchanged. Run it again to continue"
-        return f"stopped waiting; the broker continues: {done}"
+            return f"interrupted with at least {done}. Run the command again to cancel the remaining tasks"
+        return f"stopped waiting, but the bulk operation continues ({done})"
 
 
 def is_of_broker(job: Any) -> bool:

@@ -58,10 +58,10 @@ def _key_of(steps: list[Any], said: str) -> str:
     if found:
         places = ", ".join(map(str, found[:PLACES_SHOWN])) + (" …" if len(found) > PLACES_SHOWN else "")
         raise typer.BadParameter(
-            f"there are {len(found)} steps {said}: say which by its place, {places}", param_hint="--from"
+            f"the task has {len(found)} steps named {said!r}. Select one by its position: {places}", param_hint="--from"
         )
     names = ", ".join(dict.fromkeys(step.name for step in steps))
-    raise typer.BadParameter(f"there is no step {said}; it has {names or 'none'}", param_hint="--from")
+    raise typer.BadParameter(f"the task has no step {said!r}. Its steps are: {names or 'none'}", param_hint="--from")
 
 
 def _names(step: Any) -> tuple[str, str]:

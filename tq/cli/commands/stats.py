@@ -41,9 +41,9 @@ def _draw(here: World, found: dict[str, Any], lines_max: int | None) -> None:
     from tq.cli.output.stats_help import words
 
     rows = [
-        {"name": name, "value": _with_unit(name, value), "what it is": words(name)} for name, value in found.items()
+        {"name": name, "value": _with_unit(name, value), "description": words(name)} for name, value in found.items()
     ]
-    render.rows(here, Format.TABLE, rows, ("name", "value", "what it is"), lines_max=lines_max)
+    render.rows(here, Format.TABLE, rows, ("name", "value", "description"), lines_max=lines_max)
 
 
 def _with_unit(name: str, value: Any) -> str:

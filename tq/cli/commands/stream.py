@@ -41,7 +41,7 @@ def stream(context: typer.Context, id: filters.Id, common: Common = COMMON) -> N
                     echo(last := text, nl=False)
     if not last.endswith("\n"):
         echo()
-    say(f"the task has ended: {page.end}")
+    say(f"the task finished: {page.end}")
 
 
 def _text(part: Part) -> str:

@@ -122,7 +122,7 @@ def submit(
     Example: tq submit --type report --delay 10m --payload @month.json
     """
     if said["delay"] is not None and said["not_before"] is not None:
-        raise typer.BadParameter("give --delay or --not-before, not both")
+        raise typer.BadParameter("--delay and --not-before cannot be combined")
     now = world(context).now()
     fields = {
         "tags": [],
@@ -135,12 +135,12 @@ def submit(
         completion.check_name("--queue", queue)
     wait_s = times.seconds("--wait-timeout", wait_timeout)
     if fields.get("not_before", now) < now:
-        say("--not-before is in the past, so the task can start at once")
+        say("--not-before is in the past, so the task can start immediately")
     sent = payloads.read(payload, type, said["content_type"])
     declared = None if app is None else app_lookup.check(app, type, sent.data, said["content_type"] or "")
     ends_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
     if ends_s is not None and ends_s <= fields.get("delay", 0.0):
-        say("--delay is longer than the time within which the task must run, so it will never start")
+        say("the task will never start, because --delay is at least as long as its --deadline or --expires-in")
     has_key = bool(said["id"] or said["idempotency_key"])
     with connect(context, common) as client:
         try:
@@ -149,25 +149,25 @@ def submit(
             done = client.submit(type, sent.data, queue=place.queue, **fields)
         except KeyboardInterrupt:
             key = (
-                "it is safe to run the same command again"
+                "It is safe to run the same command again"
                 if has_key
-                else "with --id or --idempotency-key it would be safe to run it again"
+                else "Running the command again may create a duplicate. Use --id or --idempotency-key to prevent that"
             )
-            say(f"no broker has answered, so the task may or may not be submitted; {key}")
+            say(f"interrupted before a broker responded, so the task may or may not have been submitted. {key}")
             raise typer.Exit(INTERRUPTED) from None
         if done.outcome != "created":
-            say(f"{done.outcome}: the task is {done.id}, {done.state}")
+            say(f"{done.outcome}: task {done.id} is {done.state}")
         elif place.word and not said["promise"]:
             say(place.word)
         if sent.doubt and declared is None:
             say(sent.doubt)
         if wait or wait_s is not None:
             if common.verbose:
-                say(f"submitted {done.id}, waiting for its end")
+                say(f"submitted {done.id}. Waiting for it to finish")
             try:
                 info = _wait(client, done.id, wait_s)
             except KeyboardInterrupt:
-                say(f"stopped waiting; task {done.id} continues: tq status {done.id} --watch")
+                say(f"stopped waiting. The task was not cancelled. Follow it with `tq status {done.id} --watch`")
                 raise typer.Exit(INTERRUPTED) from None
             _ended(context, common.output, info)
             return
@@ -177,7 +177,7 @@ def submit(
             else:
                 render.document(render.plain(done), common.output)
         except OSError:  # whoever runs this again should know
-            say(f"the task is submitted: {done.id}")
+            say(f"the task was submitted with ID {done.id}")
             raise
 
 
@@ -192,7 +192,7 @@ def _priority(text: str | None) -> int | None:
         return int(Priority[word])
     if not word.isascii() or not word.isdigit() or len(word) > 3 or int(word) > limits.PRIORITY_MAX:
         raise typer.BadParameter(
-            f"{text!r}: write a whole number from 0 to {limits.PRIORITY_MAX}, or high, normal, low",
+            f"{text!r} must be an integer from 0 to {limits.PRIORITY_MAX}, or high, normal or low",
             param_hint="--priority",
         )
     return int(word)
@@ -220,7 +220,7 @@ def _after(texts: list[str]) -> list[After]:
     for text in texts:
         id, _, on = text.partition(":")
         if on not in ("", "success", "failure", "done"):
-            raise typer.BadParameter(f"{text!r}: write ID, ID:failure or ID:done", param_hint="--after")
+            raise typer.BadParameter(f"{text!r} must have the form ID, ID:failure or ID:done", param_hint="--after")
         found.append(After(bare_id(id), on or "success"))  # type: ignore[arg-type]
     return found
 
@@ -231,9 +231,11 @@ def _headers(texts: list[str]) -> dict[str, str]:
     for text in texts:
         name, equals, value = text.partition("=")
         if not equals or not name:
-            raise typer.BadParameter(f"{text!r}: write NAME=VALUE", param_hint="--header")
+            raise typer.BadParameter(f"{text!r} must have the form NAME=VALUE", param_hint="--header")
         if name in found:
-            raise typer.BadParameter(f"{name} is given twice: a header has one value", param_hint="--header")
+            raise typer.BadParameter(
+                f"the header {name!r} is given twice, but can have only one value", param_hint="--header"
+            )
         found[name] = value
     return found
 
@@ -255,7 +257,9 @@ def _wait(client: Any, id: str, wait_s: float | None) -> Any:
     try:
         return client.wait(id, wait_s - PATIENCE_S)
     except WaitTimeout as error:
-        raise WaitTimeout(f"task {id} has not ended within {wait_s:g} s; it continues") from error
+        raise WaitTimeout(
+            f"task {id} did not finish within {wait_s:g} s (--wait-timeout). It was not cancelled"
+        ) from error
 
 
 def _ended(context: typer.Context, output: Format, info: Any) -> None:
@@ -270,4 +274,4 @@ def _ended(context: typer.Context, output: Format, info: Any) -> None:
     if info.state != "completed":
         reason = f" ({info.reason})" if info.reason else ""
         message = f": {info.error[0]}: {info.error[1]}" if info.error else ""
-        fail(f"task {info.id} is {info.state}{reason}{message}\nMore: tq explain {info.id}", FAILED)
+        fail(f"task {info.id} is {info.state}{reason}{message}\nFor details, run `tq explain {info.id}`", FAILED)

@@ -266,7 +266,7 @@ def list_tasks(
             filters.say_doubt(client, given.queue, given.type)
     if found.cursor is not None:
         cursor = base64.urlsafe_b64encode(found.cursor).decode().rstrip("=")
-        say(f"the first {len(found.rows)}; there may be more: --limit N, or --cursor {cursor}")
+        say(f"showing the first {len(found.rows)}. To see more, raise --limit or pass --cursor {cursor}")
 
 
 class _Found:
@@ -311,7 +311,7 @@ def _draw(here: World, given: filters.Given, found: _Found, lines_max: int | Non
         if not here.is_terminal():
             render.rows(here, Format.TABLE, [], LIST_COLUMNS)
         what = f" with {given}" if str(given) else ""
-        say(f"there is no task{what}" + ("" if what else ": submit one with tq submit --type TYPE"))
+        say(f"there are no tasks{what}" + ("" if what else ". Submit one with `tq submit --type TYPE`"))
         return
     render.rows(here, Format.TABLE, found.rows, LIST_COLUMNS, LIST_SHOWN, lines_max)
 
@@ -323,5 +323,6 @@ def _place(text: str | None) -> bytes | None:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except ValueError:
         raise typer.BadParameter(
-            f"{text!r} is not a cursor: use the one that a list has printed", param_hint="--cursor"
+            f"{text!r} is not a valid cursor. Pass the cursor that the previous `tq list` printed",
+            param_hint="--cursor",
         ) from None

@@ -77,11 +77,16 @@ def run(
     Example: tq verify --seed 4711 --runs 1 --nodes 5
     """
     if not __debug__:
-        fail("verify needs the assertions of Python: run it without -O, and without PYTHONOPTIMIZE", USAGE)
+        fail(
+            "`tq verify` relies on Python assertions, which are disabled. Run it without -O and without PYTHONOPTIMIZE",
+            USAGE,
+        )
     if nodes not in NODES:
-        raise typer.BadParameter(f"{nodes}: one of {', '.join(map(str, NODES))}", param_hint="--nodes")
+        raise typer.BadParameter(
+            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, NODES))}", param_hint="--nodes"
+        )
     if runs is not None and minutes is not None:
-        raise typer.BadParameter("give --runs or --minutes, not both")
+        raise typer.BadParameter("--runs and --minutes cannot be combined")
     from tq.observability import log_setup
     from tq.sim.verify import Tally, verify
     from tq.system import RealClock
@@ -144,18 +149,20 @@ def _tell(here: World, tally: Tally) -> None:
     clusters = f"{tally.runs} cluster{'' if tally.runs == 1 else 's'} of {tally.nodes} nodes"
     took = f"{times.span(tally.wall_ms / 1000)} ({times.span(tally.simulated_ms / 1000)} of simulated time)"
     _row(here, "runs", f"{clusters}, seeds {tally.first_seed} to {last}, in {took}")
-    _row(here, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} answers, {tally.events:,} events received")
+    _row(
+        here, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} responses, {tally.events:,} events received"
+    )
     faults = sorted(tally.faults.items(), key=lambda item: -item[1])
     _row(here, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
-    _row(here, "survived", f"{tally.leaders:,} leaders, {tally.snapshots:,} snapshots installed")
+    _row(here, "recovery", f"{tally.leaders:,} leaders elected, {tally.snapshots:,} snapshots installed")
     for at, check in enumerate(CHECKS):
         _row(here, "" if at else "checked", check)
     failure = tally.failure
     if failure is None:
-        _row(here, "verdict", f"{render.painted(here, 'kept', 'green', bold=True)}: no promise was broken")
+        _row(here, "verdict", f"{render.painted(here, 'passed', 'green', bold=True)}: no guarantee was violated")
         _row(here, "repeat", tally.repeat)
         return
-    _row(here, "verdict", f"{render.painted(here, 'BROKEN', 'red', bold=True)} in seed {failure.seed}:")
+    _row(here, "verdict", f"{render.painted(here, 'FAILED', 'red', bold=True)} with seed {failure.seed}:")
     for line in f"{failure.message}\n{failure.log}".splitlines():
         _row(here, "", line)
     _row(here, "repeat", failure.repeat)

@@ -132,7 +132,9 @@ def web(
     cert, key = _pair(cert_file, key_file, "--cert-file and --key-file") or (None, None)
     grpc_pair = _pair(grpc_cert_file, grpc_key_file, "--grpc-cert-file and --grpc-key-file")
     if not (listen or grpc or inherited):
-        raise typer.BadParameter("it is empty, and there is no --grpc: nothing would be served", param_hint="--listen")
+        raise typer.BadParameter(
+            "the address is empty and --grpc is not set, so there is nothing to serve", param_hint="--listen"
+        )
     log_setup.configure(log_level, log_format)
     try:
         http = HttpSection(
@@ -173,7 +175,7 @@ def _pair(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[
     if cert_file is None and key_file is None:
         return None
     if cert_file is None or key_file is None:
-        raise typer.BadParameter("give both, or none", param_hint=options)
+        raise typer.BadParameter("these options must be used together", param_hint=options)
     return str(cert_file), str(key_file)
 
 
@@ -190,4 +192,6 @@ def _opened(address: str) -> socket.socket:
             (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=limits.BACKLOG
         )
     except OSError as error:
-        raise ConfigError(f"--listen {address} cannot be used: {error.strerror}; name another one") from error
+        raise ConfigError(
+            f"cannot listen on {address}: {error.strerror}. Choose another address with --listen"
+        ) from error

@@ -12,6 +12,7 @@ from tq.cli.base import (
     Every,
     Format,
     Watch,
+    Wide,
     World,
     connect,
     every_seconds,
@@ -26,21 +27,8 @@ from tq.cli.output.watch import look
 COLUMNS = (
     "name", "running", "slots", "stuck", "types", "queues", "opened_at", "heard_at", "draining", "cpu_percent", "rss_bytes", "version", "revision",
 )  # fmt: skip
-SHOWN = (
-    "name",
-    "busy",
-    "queues",
-    "types",
-    "heard_at",
-    "draining",
-    "stuck",
-    "cpu",
-    "memory",
-    "opened_at",
-    "version",
-    "revision",
-    "app_version",
-)
+SHOWN = ("name", "busy", "queues", "types", "heard_at", "draining", "stuck", "cpu", "memory")
+WIDE = (*SHOWN, "opened_at", "version", "revision", "app_version")
 
 
 def add(app: typer.Typer) -> None:
@@ -52,7 +40,9 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def workers(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
+def workers(
+    context: typer.Context, watch: Watch = False, every: Every = None, wide: Wide = False, common: Common = COMMON
+) -> None:
     """List and manage workers.
 
     Without a subcommand, this lists the connected workers with their load, queues, task types and time of last contact.
@@ -66,7 +56,7 @@ def workers(context: typer.Context, watch: Watch = False, every: Every = None, c
     with connect(context, common) as client:
         look(
             here, common.output, every_s, client.workers, lambda found: [render.plain(worker) for worker in found],
-            lambda found, lines_max: _draw(here, [render.plain(worker) for worker in found], lines_max),
+            lambda found, lines_max: _draw(here, [render.plain(worker) for worker in found], lines_max, wide),
         )  # fmt: skip
 
 
@@ -85,17 +75,17 @@ def drain(
     with connect(context, common) as client:
         sessions = client.drain_worker(name)
     if common.output is Format.TABLE:
-        echo_line(f"{name} drains: it ends when the tasks that it runs have ended")
+        echo_line(f"worker {name} is shutting down. It exits when its running tasks have finished")
     else:
         render.document({"name": name, "sessions": sessions}, common.output)
 
 
-def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None) -> None:
+def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
     rows = [_row(row) for row in found]
     if rows or not here.is_terminal():
-        render.rows(here, Format.TABLE, rows, COLUMNS, SHOWN, lines_max)
+        render.rows(here, Format.TABLE, rows, COLUMNS, WIDE if wide else SHOWN, lines_max, wide=wide)
     if not rows:
-        say("no workers are connected: start one with tq worker MODULE")
+        say("no workers are connected. Start one with `tq worker MODULE`")
 
 
 def _row(worker: dict[str, Any]) -> dict[str, Any]:

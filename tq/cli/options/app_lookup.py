@@ -21,11 +21,11 @@ def check(app: str, type: str, payload: bytes, content_type: str) -> str:
     found = import_errors.load_told(app_path.name(app)).app
     tasks = getattr(found, "tasks", None)
     if tasks is None:
-        raise typer.BadParameter(f"{app} has no tq.App", param_hint="--app")
+        raise typer.BadParameter(f"{app} does not define a tq.App", param_hint="--app")
     if type not in tasks:
         near = [name for name in tasks if name.endswith(f".{type}")] or nearest(type, tasks)
-        hint = f"did you mean {near[0]}?" if near else f"it has {', '.join(sorted(tasks))}"
-        raise typer.BadParameter(f"{app} has no task {type!r}; {hint}", param_hint="--type")
+        hint = f"Did you mean {near[0]}?" if near else f"Its tasks are: {', '.join(sorted(tasks))}"
+        raise typer.BadParameter(f"{app} has no task {type!r}. {hint}", param_hint="--type")
     task = tasks[type]
     definition = task.definition
     try:

@@ -12,25 +12,27 @@ def name(typed: str) -> str:
     """As an import has it: ``tasks.py:app`` is ``tasks:app``. Raises BadParameter: a file that no import here finds."""
     module, colon, app = typed.partition(":")
     if not module.strip():
-        raise typer.BadParameter("name the module of your tasks, as you import it")
+        raise typer.BadParameter(
+            "the module name is empty. Pass the import name of the module that defines your tasks, such as mail.tasks"
+        )
     try:
         folder = Path.cwd()
     except FileNotFoundError:
-        raise typer.BadParameter("the current folder was removed: go to another one (cd)") from None
+        raise typer.BadParameter("the current directory no longer exists. Change to another directory") from None
     if not module.endswith(".py") and "/" not in module:
         return typed
     file = Path(module)  # or a package
     if not os.path.isdir(file) and not module.endswith(".py"):
         file = Path(f"{module}.py")
     if not os.path.exists(file):
-        raise typer.BadParameter(f"there is no file {file} here")
+        raise typer.BadParameter(f"the file {file} does not exist")
     absolute = file.absolute().resolve()
     packages = list(absolute.relative_to(folder).parts[:-1]) if absolute.is_relative_to(folder) else None
     if packages is None or not all(
         os.path.exists(folder.joinpath(*packages[: depth + 1], "__init__.py")) for depth in range(len(packages))
     ):
         raise typer.BadParameter(
-            f"{file} is in another folder: go there (cd {file.parent}) and write {file.stem}, or write the module as your"
-            " programs import it"
+            f"{file} cannot be imported from the current directory. Run `cd {file.parent}` and pass {file.stem}, or "
+            "pass the module's import name"
         )
     return ".".join([*packages, file.stem]) + colon + app

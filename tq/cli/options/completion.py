@@ -69,8 +69,8 @@ def doubt(client: Any, queue: str) -> str:
     if queue in known:
         return ""
     near = nearest(queue, known)
-    hint = f"; did you mean {near[0]!r}?" if near else ""
-    return f"queue {queue!r} has no tasks, no settings and no worker{hint}"
+    hint = f". Did you mean {near[0]!r}?" if near else ""
+    return f"queue {queue!r} has no tasks, settings or workers{hint}"
 
 
 def doubt_type(client: Any, type: str) -> str:
@@ -79,7 +79,9 @@ def doubt_type(client: Any, type: str) -> str:
     if type in names:
         return ""
     near = near_types(type, names)
-    return f"no worker runs type {type!r}, and no recent task has it" + (f"; did you mean {near[0]!r}?" if near else "")
+    return f"no connected worker or recent task has the task type {type!r}" + (
+        f". Did you mean {near[0]!r}?" if near else ""
+    )
 
 
 @attrs.frozen
@@ -110,9 +112,15 @@ def place(client: Any, type: str, queue: str | None, *, is_free: bool) -> Place:
         return Place(chosen)
     if queue is None and served and is_free:
         chosen = served[0] if len(served) == 1 else _last_queue(client, type, served)
-        return Place(chosen, f"submitted to queue {chosen}, from which its workers take it")
+        return Place(
+            chosen, f"submitted to queue {chosen}, because the workers that run {type} take tasks from that queue"
+        )
     hint = near_work(found, type)
-    return Place(chosen, f"no worker takes {type} from queue {chosen} now, so it waits" + (f"; {hint}" if hint else ""))
+    return Place(
+        chosen,
+        f"the task will stay pending, because no connected worker takes {type} from queue {chosen}"
+        + (f". Hint: {hint}" if hint else ""),
+    )
 
 
 def _last_queue(client: Any, type: str, served: list[str]) -> str:
@@ -127,7 +135,10 @@ def _last_queue(client: Any, type: str, served: list[str]) -> str:
 def check_name(option: str, text: str) -> None:
     """Of a queue or a type that may be new. Raises BadParameter, naming the option."""
     if not 1 <= len(text) <= limits.NAME_CHARS_MAX:
-        raise typer.BadParameter(f"{text[:20]!r}: write 1 to {limits.NAME_CHARS_MAX} characters", param_hint=option)
+        raise typer.BadParameter(
+            f"the name {text[:20]!r} has {len(text)} characters, but must have 1 to {limits.NAME_CHARS_MAX}",
+            param_hint=option,
+        )
 
 
 # ---- completion ----------------------------------------------------------------------------------------

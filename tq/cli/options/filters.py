@@ -176,7 +176,8 @@ class Given:
         for name in states:
             if name not in STATES_AND_GROUPS:
                 raise typer.BadParameter(
-                    f"{name!r} is not a state: {', '.join(STATE_NAMES)}; or a group: {', '.join(GROUPS)}",
+                    f"{name!r} is not a task state. Use a state ({', '.join(STATE_NAMES)}) or a state group "
+                    f"({', '.join(GROUPS)})",
                     param_hint="--state",
                 )
         values = {
@@ -256,7 +257,7 @@ def full_id(client: Any, text: str) -> str:
     digits = text.replace("-", "").lower()
     if not PREFIX.fullmatch(digits) or len(digits) > ID_DIGITS:
         raise typer.BadParameter(
-            f"{text!r} is not an id: write a UUID, or its first digits, at least {PREFIX_DIGITS_MIN}"
+            f"{text!r} is not a task ID. Use a UUID, or a prefix of at least {PREFIX_DIGITS_MIN} hexadecimal digits"
         )
     if len(digits) == ID_DIGITS:
         return text
@@ -264,15 +265,15 @@ def full_id(client: Any, text: str) -> str:
     if len(found) > 1:
         shown = "".join(f"\n  {info.id}  {info.state}  {info.type}" for info in found[:AMBIGUOUS_SHOWN_MAX])
         more = "\n  ..." if len(found) > AMBIGUOUS_SHOWN_MAX else ""
-        fail(f"{text!r}: several ids begin with this, give more digits:{shown}{more}")
+        fail(f"the prefix {text!r} matches several tasks. Use a longer prefix:{shown}{more}")
     if not found:
-        raise NotFound(f"there is no task whose id begins with {text}: it was purged, or never existed")
+        raise NotFound(f"no task ID starts with {text}. The task was purged or never existed")
     return str(found[0].id)
 
 
 def only_ids(given: Given, limit: int | None) -> None:
     if str(given) or limit is not None:
-        raise typer.BadParameter("give ids or a filter, not both")
+        raise typer.BadParameter("task IDs cannot be combined with filter options or --limit")
 
 
 def need_filter(given: Given) -> None:
@@ -281,6 +282,10 @@ def need_filter(given: Given) -> None:
     for field in attrs.fields(Given):
         value = getattr(given, field.name)
         if value is not None and not "".join(value).strip(" ,"):
-            raise typer.BadParameter("it is empty; omit the option to mean all", param_hint=_option(field.name))
+            raise typer.BadParameter(
+                "the value is empty. To match any value, omit the option", param_hint=_option(field.name)
+            )
     if not str(given):
-        raise typer.BadParameter("give ids, or a filter such as --state dead --queue NAME")
+        raise typer.BadParameter(
+            "no tasks were selected. Pass task IDs, or filter options such as --state dead --queue NAME"
+        )

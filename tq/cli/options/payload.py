@@ -33,7 +33,7 @@ def read(text: str, type: str, content_type: str | None) -> Payload:
     """TEXT, @FILE or -, as it was typed: bytes that are no text are sent as they are."""
     data = _bytes(text)
     if text.startswith("@") and not data:
-        return Payload(data, f"{text[1:]} is empty, and so is the payload")
+        return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
     if content_type is not None and content_type.partition(";")[0].strip().lower() != JSON:
         return Payload(data)
     data = _without_mark(data)
@@ -42,15 +42,16 @@ def read(text: str, type: str, content_type: str | None) -> Payload:
         is_object = data.lstrip().startswith(b"{") or not data
         if is_object or not _is_python(type):
             return Payload(data)
-        wrong = "is JSON, but not an object with the arguments"
+        wrong = "is valid JSON, but not an object of arguments"
     if text[:1] not in ("@", "-") and os.path.isfile(text):
         return Payload(
-            data, f"the payload is the text {text!r}; to send the file of that name, write --payload @{text}"
+            data,
+            f"the payload is the literal string {text!r}. To send the contents of that file, use --payload @{text}",
         )
     if content_type is None and not _is_python(type) and data.lstrip()[:1] not in (b"{", b"["):
         return Payload(data)
-    example = """, as in '{"name": "value"}'""" if _is_python(type) else ""
-    return Payload(data, f"the payload {wrong}: {type} may refuse it. Write JSON{example}, or say its --content-type")
+    example = """ such as '{"name": "value"}'""" if _is_python(type) else ""
+    return Payload(data, f"the payload {wrong}, so {type} may reject it. Pass JSON{example}, or set --content-type")
 
 
 def read_json(text: str) -> bytes:
@@ -58,7 +59,7 @@ def read_json(text: str) -> bytes:
     data = _without_mark(_bytes(text))
     wrong = _not_json(data) if data else "is empty"
     if wrong:
-        fail(f"the answer {wrong}. A text stands in quotes: '\"yes\"'", USAGE)
+        fail(f"the promise's value {wrong}. Pass JSON, with strings in double quotes, such as '\"yes\"'", USAGE)
     return json.dumps(json.loads(data), ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -68,14 +69,14 @@ def _is_python(type: str) -> bool:
 
 def _bytes(text: str) -> bytes:
     if text == "@":
-        fail("write the name of a file behind @, as in --payload @month.json", USAGE)
+        fail("a file name must follow @, as in --payload @month.json", USAGE)
     if text != "-" and not text.startswith("@"):
         try:
             return text.encode()
         except UnicodeEncodeError:  # the shell had bytes that are no text
             return os.fsencode(text)
     if text == "-" and sys.stdin.isatty():
-        say("type the payload; Ctrl-D on a line of its own ends it")
+        say("reading the payload from standard input. Press Ctrl-D on an empty line to finish")
     try:
         return sys.stdin.buffer.read() if text == "-" else Path(text[1:]).expanduser().read_bytes()
     except (OSError, ValueError, RuntimeError) as error:  # RuntimeError: ~nobody
@@ -108,13 +109,13 @@ def _not_json(data: bytes) -> str:
     try:
         json.loads(data.decode(), parse_constant=_no_constant)
     except UnicodeDecodeError as error:
-        return f"is not UTF-8 text (byte {error.start + 1}); save it as UTF-8"
+        return f"is not valid UTF-8 (at byte {error.start + 1})"
     except json.JSONDecodeError as error:
         from tq.config import alien
 
         if found := alien(data.decode()[error.pos : error.pos + 1]):
-            return f"is not JSON: it has {found}; type it again"
-        return f"is not JSON ({error.msg}, line {error.lineno}, column {error.colno})"
+            return f"is not valid JSON (it contains {found})"
+        return f"is not valid JSON ({error.msg}, line {error.lineno}, column {error.colno})"
     except (ValueError, RecursionError):
-        return "is not JSON that can be read"
+        return "cannot be parsed as JSON"
     return ""

@@ -32,13 +32,14 @@ def what_next(facts: dict[str, Any]) -> list[str]:
         case "running":
             first = facts.get("waits_for")
             return [
-                *([f"tq explain {first[0][0]} says why that one is where it is"] if first else []),
-                f"tq cancel {id} cancels all members",
+                *([f"run `tq explain {first[0][0]}` to check the first unfinished member"] if first else []),
+                f"to cancel all members, run `tq cancel {id}`",
             ]
         case "completed":
             return []
     first = facts.get("failed_members")
     return [
-        *([f"tq explain {first[0][0]} says what went wrong with the first"] if first else []),
-        f"tq retry {id} runs again the members that did not complete, and then what waits for all of them",
+        *([f"run `tq explain {first[0][0]}` to check the first member that did not complete"] if first else []),
+        f"run `tq retry {id}` to retry the members that did not complete, followed by the tasks that depend on the "
+        "group",
     ]

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Sequence
+import sys
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import typer
@@ -33,6 +34,12 @@ PATHS = ("place", "type", "types")
 """They begin with a folder or a module, and end with what tells them apart."""
 WHOLE = ("state", "next", "next_utc")
 """Texts that are never shortened."""
+TITLES = {
+    "dead_keep": "keep dead", "facts": "details", "finished_keep": "keep finished", "first_at": "first seen",
+    "heard_at": "last seen", "last_at": "last seen", "looked": "examined", "opened_at": "connected", "place": "location",
+    "slow": "p95", "standing": "membership", "took": "duration", "used_at": "last used", "verb": "action",
+}  # fmt: skip
+"""Terminal titles for columns whose field name is unclear. Piped output keeps the field names."""
 VALUE_CELLS_MAX = 400
 """More of a payload or result is not shown on a terminal."""
 
@@ -65,6 +72,9 @@ def rows(
     columns: Sequence[str],
     shown: Sequence[str] | None = None,
     lines_max: int | None = None,
+    *,
+    wide: bool = False,
+    unshortened: Collection[str] = (),
 ) -> None:
     """A list of records.
 
@@ -74,7 +84,7 @@ def rows(
     if form is not Format.TABLE:
         document(list(found), form)
     elif world.is_terminal():
-        _table(world, found, shown or columns, lines_max)
+        _table(world, found, shown or columns, lines_max, sys.maxsize if wide else world.size()[0], unshortened)
     else:
         echo("\t".join(columns))
         for row in found:
@@ -119,7 +129,7 @@ def _short(text: str) -> str:
     cut = one_line(text[: VALUE_CELLS_MAX + 1])
     if len(text) <= VALUE_CELLS_MAX:
         return cut
-    return f"{cut[:VALUE_CELLS_MAX]}… ({len(text):,} characters; all of it: --output json)"
+    return f"{cut[:VALUE_CELLS_MAX]}… ({len(text):,} characters; use --output json to see all)"
 
 
 def cell(name: str, value: Any) -> str:
@@ -190,13 +200,19 @@ def plain(value: Any, name: str = "") -> Any:
 # ---- tables on a terminal ----------------------------------------------------------------------------
 
 
-def _table(world: World, found: Sequence[Row], names: Sequence[str], lines_max: int | None) -> None:
+def _table(
+    world: World,
+    found: Sequence[Row],
+    names: Sequence[str],
+    lines_max: int | None,
+    width: int,
+    unshortened: Collection[str],
+) -> None:
     from tq.cli.output.table import Cell, Column, draw
 
-    width = world.size()[0]
     cut = found if lines_max is None else found[: max(1, lines_max - 1)]
     cells = [[Cell(*_terminal_cell(world, name, row.get(name))) for name in names] for row in cut]
-    columns = [_column(name, [row.get(name) for row in cut]) for name in names]
+    columns = [_column(name, [row.get(name) for row in cut], unshortened) for name in names]
     drawn = draw([Column(*column) for column in columns], cells, width)
     if drawn.hidden and names[0] in IDS:
         short = first_digits([row[0].text for row in cells])
@@ -222,13 +238,13 @@ def first_digits(ids: Sequence[str]) -> list[str]:
 
 
 def hidden_words(columns: Sequence[str]) -> str:
-    return f"no room for {', '.join(columns)}: widen the terminal, or --output json" if columns else ""
+    return f"hidden columns: {', '.join(columns)}. Widen the terminal or use --output json" if columns else ""
 
 
 def say_hidden(rows: int, columns: Sequence[str]) -> None:
     """What the terminal had no room for."""
     if rows:
-        say(f"and {rows:,} more that have no room here")
+        say(f"{rows:,} more not shown: terminal too short")
     if columns:
         say(hidden_words(columns))
 
@@ -237,14 +253,14 @@ def _styled(world: World, text: str, style: str | None) -> str:
     return painted(world, text, None, bold=True) if style == "bold" else painted(world, text, style)
 
 
-def _column(name: str, values: Sequence[Any]) -> tuple[str, bool, bool, bool]:
+def _column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> tuple[str, bool, bool, bool]:
     """Title, whether it is a text that may be shortened, whether it is of numbers, whether the end matters most."""
     is_number = all(
         isinstance(value, (int, float)) and not isinstance(value, bool) for value in values if value is not None
     )
-    is_text = not is_number and name not in WHOLE
+    is_text = not is_number and name not in WHOLE and name not in unshortened
     return (
-        name.removesuffix("_at").removesuffix("_total").replace("_", " "),
+        TITLES.get(name) or name.removesuffix("_at").removesuffix("_total").replace("_", " "),
         is_text,
         is_number and not name.endswith("_at"),
         name in PATHS,

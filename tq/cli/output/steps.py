@@ -34,7 +34,7 @@ def describe(here: World, steps: list[Any], ended_at: float | None) -> None:
     """Those of a task, if there are any. ended_at: of the task."""
     if not steps:
         return
-    rows = [_row(step, ended_at or here.now()) for step in steps]
+    rows = [_row(step, ended_at or here.now(), here.is_terminal()) for step in steps]
     if here.is_terminal():
         render.put(here)
         render.rows(here, Format.TABLE, rows, [name for name in SHOWN if any(row[name] for row in rows)])
@@ -44,11 +44,11 @@ def describe(here: World, steps: list[Any], ended_at: float | None) -> None:
         echo_fields("step", row["step"], *told)
 
 
-def _row(step: Any, now: float) -> dict[str, Any]:
+def _row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
     result = render.short_error(step.error) if step.error else render.cell("result", render.octets(step.result))
     took = "" if step.ended_at is None else times.span(max(0.0, min(now, step.ended_at) - step.started_at))
     if step.outcome == "cut_off":
-        result = "cut off by a time-out"
+        result = "interrupted by a timeout" if is_terminal else "cut off by a time-out"  # Piped output is stable.
     elif step.has_timed_out(now):
         result = "timed out"
     elif step.outcome is None and step.ended_at is not None and step.ended_at > now:

@@ -71,7 +71,7 @@ def _again(
         render.document(plain(found), output)
     elif world.is_screen():
         echo(CLEAR_SCREEN, nl=False, is_drawn=world.is_terminal())
-        render.put(world, f"every {times.span(every)}, at {times.clock(world.now())[:8]} UTC; Ctrl-C ends")
+        render.put(world, f"every {times.span(every)}, at {times.clock(world.now())[:8]} UTC (Ctrl-C to stop)")
         draw(found, world.size()[1] - LINES_RESERVED)
     else:
         if not is_first:
@@ -96,9 +96,9 @@ def steadily(happened: Any, ask: Callable[[], object]) -> Iterator[Any]:
             ask()
         except (BrokerUnavailable, NotLeader) as error:
             if not is_lost:
-                say(f"tq: {error.message}; waiting for a broker")
+                say(f"tq: {error.message}. Waiting for a broker")
             is_lost = True
         else:
             if is_lost:
-                say("tq: a broker answers again")
+                say("tq: reconnected to a broker")
             is_lost = False

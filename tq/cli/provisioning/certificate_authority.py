@@ -48,7 +48,7 @@ def issue(signer: bytes, signer_key: bytes, name: str, hosts: list[str], now_s: 
     parent = x509.load_pem_x509_certificate(signer)
     parent_key = load_pem_private_key(signer_key, None)
     if not isinstance(parent_key, ec.EllipticCurvePrivateKey) or parent_key.public_key() != parent.public_key():
-        raise ValueError("the key is not that of the certificate")
+        raise ValueError("the private key does not match the CA certificate")
     key = ec.generate_private_key(ec.SECP256R1())
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     parent_id = parent.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value

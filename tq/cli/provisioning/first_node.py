@@ -13,8 +13,8 @@ REPLACED: Final = ("node", "cluster", "tls", "auth")
 """Sections that are written anew."""
 EQUAL: Final = ("leases", "retention")
 DOORS: Final = (
-    'clients = "both"  # with and without TLS, until all clients use it: then true\n',
-    'required = "elsewhere"  # clients on this machine need no key, until all have one: then true\n',
+    'clients = "both"  # Accepts clients with and without TLS. Set to true when all clients use TLS.\n',
+    'required = "elsewhere"  # Only remote clients need an API key. Set to true when all clients have one.\n',
 )
 """Keys of [tls] and [auth]: who came in before still does."""
 
@@ -24,16 +24,18 @@ def read(file: Path) -> Loaded:
     alone = load(file, {})
     config = alone.config
     if len(config.cluster.peers) > 1:
-        raise ConfigError(f"{file} is of a cluster already: tq config init --add writes what new nodes of it need")
+        raise ConfigError(
+            f"{file} already configures a multi-node cluster. To add nodes to it, use `tq config init --add`"
+        )
     if config.takes_tls or config.tls.is_on:
         raise ConfigError(
-            f"the clients of {file} use certificates already, which must stay: in the folder with their ca.key, "
-            "tq config init --add writes what new nodes need"
+            f"{file} already uses TLS, and new nodes need certificates from the same CA. Run `tq config init --add` "
+            "in the directory that contains its ca.key"
         )
     if config.is_open_to_strangers:
         raise ConfigError(
-            f"{file} lets clients of other machines in without a key: between the nodes of a cluster that is not possible. "
-            "Give them keys first, and set auth.required = true"
+            f"{file} accepts remote clients without an API key, which a multi-node cluster does not allow. Give the "
+            "clients API keys and set auth.required = true first"
         )
     return alone
 

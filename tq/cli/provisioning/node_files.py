@@ -49,22 +49,22 @@ def nodes(count: int) -> list[Node]:
 def text(node: Node, group: Sequence[Node], name: str = "tq") -> str:
     """The file of a node. group: all nodes, this one too."""
     file = f"""\
-# Every key, what it is for and its value here: tq config show --config {node.file} -v
+# To list all settings with their values and descriptions, run `tq config show --config {node.file} -v`.
 
 [node]
 id = "{node.id}"
-data_dir = "{node.id}-data"  # beside this file
-listen = "{node.listen}"  # clients and workers
-metrics_listen = "{node.metrics_listen}"  # /metrics, /health/live, /health/ready
+data_dir = "{node.id}-data"  # Relative to this file.
+listen = "{node.listen}"  # Clients and workers connect here.
+metrics_listen = "{node.metrics_listen}"  # Serves /metrics, /health/live and /health/ready.
 """
     if len(group) == 1:
         return file
     entries = [PeerEntry(peer.id, peer.peer_listen, peer.listen) for peer in group]
-    return f"""{file}peer_listen = "{node.peer_listen}"  # the other nodes
+    return f"""{file}peer_listen = "{node.peer_listen}"  # The other nodes connect here.
 
 [cluster]
 name = {json.dumps(name, ensure_ascii=False)}
-secret_file = "{SECRET}"  # the same bytes on each node, readable by its owner only
+secret_file = "{SECRET}"  # Must be identical on every node, and readable only by its owner.
 {peers(entries)}
 """
 
@@ -72,7 +72,7 @@ secret_file = "{SECRET}"  # the same bytes on each node, readable by its owner o
 def peers(entries: Iterable[PeerEntry]) -> str:
     """As a key of [cluster]."""
     lines = [f'  {{ id = "{one.id}", peer = "{one.peer}", client = "{one.client}" }},\n' for one in entries]
-    return f"peers = [  # the same list on each node\n{''.join(lines)}]"
+    return f"peers = [  # Use the same list on every node.\n{''.join(lines)}]"
 
 
 def write_secret(folder: Path, secret: str) -> None:

@@ -98,7 +98,7 @@ def test_it_is_whole_or_not_there(tmp_path: Path, state: bytes) -> None:
     file = tmp_path / "tq.backup"
     done = run(Cluster(state, losses=TRIES_MAX - 1), "backup", str(file))
     assert done.exit_code == 0, done.stderr
-    assert "at entry 88" in done.stderr
+    assert "index 88" in done.stderr
     assert (file.stat().st_mode & 0o777) == 0o600
     whole = file.read_bytes()
     failed = run(Cluster(state, losses=TRIES_MAX), "backup", str(file))
@@ -131,7 +131,7 @@ def test_a_broker_without_backups_is_named(tmp_path: Path, state: bytes) -> None
     cluster.read_backup = _not_known  # type: ignore[method-assign]
     failed = run(cluster, "backup", str(tmp_path / "b"))
     assert failed.exit_code == 1
-    assert "upgrade it, or name another node" in failed.stderr
+    assert "--brokers" in failed.stderr
     assert list(tmp_path.iterdir()) == []
 
 
@@ -150,7 +150,7 @@ def test_what_is_no_backup_is_not_replaced(tmp_path: Path, state: bytes) -> None
 
 def test_a_pipe_is_named_by_a_dash(tmp_path: Path, state: bytes) -> None:
     os.mkfifo(tmp_path / "pipe")
-    assert "write -" in run(Cluster(state), "backup", str(tmp_path / "pipe")).stderr
+    assert "use -" in run(Cluster(state), "backup", str(tmp_path / "pipe")).stderr
 
 
 def test_a_reader_that_stops_has_no_backup(state: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,7 +221,7 @@ def test_keys_come_back_and_are_named_or_stay_away(tmp_path: Path, file: Path, i
         *([] if is_kept else ["--without-keys"]),
     )
     assert done.exit_code == 0
-    assert ("as they were then: ci. " in done.stderr) == is_kept
+    assert ("valid: ci. " in done.stderr) == is_kept
     with read_tasks.opened(str(tmp_path / "data")) as txn:
         assert list(Keyring(txn).keys) == (["kkkkkkkkkkkk"] if is_kept else [])
         timers = [key for key, _ in txn.scan(Table.TIMERS, b"\0", None, 100) if key[0] == Timer.KEY]
@@ -316,7 +316,7 @@ def test_the_directory_of_a_stopped_node_will_do(tmp_path: Path) -> None:
     for _ in range(2):
         done = run(FakeClient(), "restore", str(old), "--config", str(config))
         assert done.exit_code == 0, done.stderr
-        assert "has the state of cluster shop of" in done.stderr
+        assert "cluster shop on n1" in done.stderr
         assert "3 pending" in done.stderr
         assert '{ id = "n3", peer = "n3:2", client = "n3:1" }' in done.stdout
         shutil.rmtree(tmp_path / "data")
@@ -386,7 +386,7 @@ def test_its_own_directory_is_put_aside(tmp_path: Path, killed: str) -> None:
             Identity(disk, RealRandom(), node_id="n1", peers=[], has_journal=False)
     done = run(FakeClient(), "restore", str(data), "--config", str(config))
     assert done.exit_code == 0, done.stderr
-    assert re.search(rf"had until \d.* is in {data}/lost-1 now", " ".join(done.stderr.split()))
+    assert re.search(rf"written at \d.* to {data}/lost-1", " ".join(done.stderr.split()))
     assert (data / "lost+found").is_dir()
     with read_tasks.opened(str(data)) as txn:
         assert [found["state"] for found in read_tasks.tasks(txn, {})] == ["pending"] * 3
@@ -401,7 +401,7 @@ def test_a_log_that_diverged_from_a_snapshot_does_not_count(tmp_path: Path, stat
     assert incoming.finish()
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
-    assert "up to entry 88 of term 2: 3 pending tasks" in " ".join(done.stderr.split())
+    assert "up to entry 88 of term 2, with 3 pending tasks" in " ".join(done.stderr.split())
     assert "missing" not in done.stderr
 
 
@@ -415,10 +415,10 @@ def test_of_several_directories_the_one_of_the_latest_term_counts(tmp_path: Path
     assert done.exit_code == 0, done.stderr
     said = " ".join(done.stderr.split())
     assert (
-        f"{latest} has all up to entry 6 of term 2; {data}/lost-1 has all up to entry 5 of term 2; "
-        f"{cut_off} has all up to entry 10 of term 1"
+        f"{latest} is complete up to entry 6 of term 2; {data}/lost-1 is complete up to entry 5 of term 2; "
+        f"{cut_off} is complete up to entry 10 of term 1"
     ) in said
-    assert "up to entry 6 of term 2: 4 pending tasks" in said
+    assert "up to entry 6 of term 2, with 4 pending tasks" in said
 
 
 def test_several_sources_are_directories_of_one_cluster(tmp_path: Path, file: Path) -> None:

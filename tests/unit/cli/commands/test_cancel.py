@@ -61,7 +61,7 @@ def test_ctrl_c_with_an_old_broker_says_how_far_it_came() -> None:
 
     result = run(FakeClient(cancel_where=cancel), "cancel", *FILTER)
     assert (result.exit_code, result.stdout) == (130, "")
-    assert "stopped: 1,000 cancelled so far, and perhaps some more; the others are unchanged" in result.stderr
+    assert "at least 1,000 cancelled" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def test_files_are_replaced_only_when_that_is_said(tmp_path: Path) -> None:
     first = (tmp_path / "n1.pem").read_bytes()
     code, told = certs(tmp_path, *issue)
     assert (code, (tmp_path / "n1.pem").read_bytes()) == (2, first)
-    assert "--replace renews it" in told
+    assert "--replace" in told
     assert certs(tmp_path, *issue, "--replace")[0] == 0
     assert (tmp_path / "n1.pem").read_bytes() != first
 
@@ -52,9 +52,9 @@ def test_files_are_replaced_only_when_that_is_said(tmp_path: Path) -> None:
         (("n1", "--host", "a:7379"), "without a port"),
         (("n1", "--host", "no such host"), "without a port"),
         (("n1",), "--host"),
-        (("ca", "--host", "a"), "cannot be the name of its files"),
-        (("../n1", "--host", "a"), "cannot be the name of its files"),
-        (("n" * 65, "--host", "a"), "at most 64 characters"),
+        (("ca", "--host", "a"), "file name"),
+        (("../n1", "--host", "a"), "file name"),
+        (("n" * 65, "--host", "a"), "maximum is 64"),
     ],
 )
 def test_what_it_does_not_make(tmp_path: Path, arguments: tuple[str, ...], says: str) -> None:
@@ -67,7 +67,8 @@ def test_what_it_does_not_make(tmp_path: Path, arguments: tuple[str, ...], says:
 def test_without_a_signer_it_says_how_to_get_one(tmp_path: Path) -> None:
     code, told = certs(tmp_path, "issue", "n1", "--host", "a")
     assert code == 2
-    assert "ca.pem: No such file or directory; create a CA with tq certs ca first" in told
+    assert "ca.pem: No such file or directory" in told
+    assert "`tq certs ca`" in told
     certs(tmp_path, "ca")
     (tmp_path / "ca.key").write_text("nonsense")
     assert "cannot sign" in certs(tmp_path, "issue", "n1", "--host", "a")[1]

@@ -11,13 +11,15 @@ from typer.testing import Result
 from tests.unit.cli.fake import NOW, FakeClient, run
 from tq.errors import BrokerUnavailable, InvalidRequest
 
+HEALTHY = "Healthy. Cluster tq (c1) tolerates 1 node failure. Leader: n1 (term 3)."
+
 
 def test_cluster_status() -> None:
     result = run(FakeClient(), "cluster-status")
     header, line = result.stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
     assert (row["id"], row["role"], row["reachable"], row["applied"]) == ("n1", "leader", "yes", "88")
-    assert "cluster tq (c1): n1 leads term 3; cannot lose another node" in result.stderr
+    assert result.stderr.startswith("Healthy. ")
     shown = json.loads(run(FakeClient(), "cluster-status", "-o", "json").stdout)
     assert shown["nodes"][0]["term"] == 3
 
@@ -49,7 +51,7 @@ def status(found: dict[str, Any], *args: str) -> Result:
 
 def test_what_waits_for_somebody_is_told_too() -> None:
     result = run(FakeClient(cluster_status=three()), "cluster-status")
-    assert "\nNo worker takes tasks from mail, and 8 tasks wait\n" in result.stderr
+    assert "queue mail, and 8 tasks" in result.stderr
     shown = json.loads(run(FakeClient(cluster_status=three()), "cluster-status", "-o", "json").stdout)
     assert [problem["code"] for problem in shown["problems"]] == ["no_worker", "dead"]
 
@@ -67,7 +69,7 @@ def test_cluster_status_has_units_for_people_and_plain_numbers_for_programs() ->
     assert (row["disk_free"], row["sync_p99"], row["clock_offset"], row["uptime"], row["lag"]) == (
         "1.5 GiB", "1.2 ms", "-12 ms", "1h1m", "0"
     )  # fmt: skip
-    assert result.stderr == "cluster tq (c1): n1 leads term 3; may lose 1 more node\n"
+    assert result.stderr == f"{HEALTHY}\n"
     shown = json.loads(status(three(), "-o", "json").stdout)
     said = [{name: value for name, value in node.items() if value is not None} for node in shown["nodes"]]
     assert {**shown, "nodes": said} == three() | {"problems": []}
@@ -86,16 +88,16 @@ def test_each_node_has_the_same_keys_also_when_it_is_down() -> None:
     ("node", "told"),
     [
         ({"reachable": False, "reason": "Connection refused"}, "n3: cannot be reached: Connection refused"),
-        ({"joining": True}, "n3: has no vote yet, so it does not count"),
+        ({"joining": True}, "n3: not a voter yet"),
         ({"disk_is_low": True}, "n3: its disk is nearly full"),
         (
             {"snapshot_refused": "4 bytes are free"},
-            "n3: needs a snapshot and has no room for it, so it stays behind: 4 b",
+            "n3: cannot catch up, because it has too little disk space for a snapshot: 4 b",
         ),
-        ({"clock": "far"}, "n3: its clock is wrong"),
+        ({"clock": "far"}, "n3: its clock is too far off"),
         ({"clock": "warn"}, "n3: its clock differs"),
-        ({"raft": {"election_is_short": True}}, "n3: its disk is slow for the election time-out"),
-        ({"peers": {"n9": {"refused": "not of this cluster"}}}, "n3: refuses n9: not of this cluster"),
+        ({"raft": {"election_is_short": True}}, "n3: its disk is too slow"),
+        ({"peers": {"n9": {"refused": "not of this cluster"}}}, "n3: rejects connections from n9: not of this cluster"),
         ({"peers": {"n2": {"refused": None, "reachable": False, "reason": "silence"}}}, "n3: cannot reach n2: silence"),
     ],
 )
@@ -107,16 +109,16 @@ def test_cluster_status_tells_what_is_wrong_and_nothing_else(node: dict[str, Any
 def test_a_long_id_is_shortened_for_people_alone() -> None:
     found = three()
     found["cluster"]["id"] = "dd0475bdafb71eb92507061e3c395912"
-    assert status(found).stderr.startswith("cluster tq (dd0475bd…): n1 leads")
+    assert "tq (dd0475bd…)" in status(found).stderr
     assert json.loads(status(found, "-o", "json").stdout)["cluster"] == found["cluster"]
 
 
 def test_without_a_majority_or_a_leader_that_comes_first() -> None:
     down = {"reachable": False, "reason": "Connection refused"}
-    assert "NO MAJORITY, 1 of 3 nodes can be reached from n2" in status(three(n1=down, n3=down)).stderr
+    assert "no quorum: n2 can reach only 1 of 3" in status(three(n1=down, n3=down)).stderr
     leaderless = three()
     leaderless["cluster"]["leader"] = None
-    assert "NO LEADER now" in status(leaderless).stderr
+    assert "has no leader" in status(leaderless).stderr
 
 
 def test_that_a_dead_node_cannot_be_reached_is_told_once() -> None:
@@ -128,13 +130,27 @@ def test_that_a_dead_node_cannot_be_reached_is_told_once() -> None:
 # ---- on a terminal ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("width", [60, 80, 120, 200])
+@pytest.mark.parametrize("width", [60, 80, 100, 200])
 def test_no_line_breaks_in_a_terminal(width: int) -> None:
     result = run(calm(three()), "cluster-status", terminal=True, size=(width, 24))
     lines = result.stdout.splitlines()
     assert [line.split()[:2] for line in lines[1:]] == [["n1", "leader"], ["n2", "follower"], ["n3", "follower"]]
     assert max(map(len, lines)) <= width
-    assert ("no room for" in result.stderr) == (width < 200)
+    assert ("hidden columns" in result.stderr) == (width < 80)
+
+
+def test_wide_adds_columns_on_a_terminal_and_leaves_pipes_unchanged() -> None:
+    default, wide = (
+        run(calm(three()), "cluster-status", *args, terminal=True, size=(100, 24)) for args in ([], ["--wide"])
+    )
+    assert "checkpointed" not in default.stdout
+    assert "checkpointed" in wide.stdout
+    assert status(three(), "--wide").stdout == status(three()).stdout
+
+
+@pytest.mark.parametrize(("terminal", "label"), [(True, "voter"), (False, "votes")])
+def test_membership_is_relabelled_only_on_a_terminal(terminal: bool, label: str) -> None:
+    assert label in run(calm(three(n1={"standing": "votes"})), "cluster-status", terminal=terminal).stdout.split()
 
 
 def test_a_node_that_is_down_has_that_for_a_role() -> None:
@@ -172,9 +188,9 @@ def test_wait_ready_waits_for_a_leader_and_for_all_nodes() -> None:
     assert result.stderr.splitlines() == [
         "no broker answers",
         "the cluster has no leader",
-        "2 of 3 nodes are reachable and up to date; not n2",
-        "2 of 3 nodes are reachable and up to date; not n3",
-        "cluster tq (c1): n1 leads term 3; may lose 1 more node",
+        "2 of 3 nodes are reachable and up to date. Waiting for n2",
+        "2 of 3 nodes are reachable and up to date. Waiting for n3",
+        HEALTHY,
     ]
 
 
@@ -195,7 +211,7 @@ def test_under_load_a_node_is_ready_that_lags_by_what_came_a_moment_ago() -> Non
 def test_wait_ready_says_what_is_missing_when_the_time_is_over() -> None:
     result, paused = wait_ready(three(n3={"reachable": False}), args=("--within", "5s"))
     assert result.exit_code == 1
-    assert "not ready within 5s: 2 of 3 nodes are reachable and up to date; not n3" in result.stderr
+    assert "not ready within 5s: 2 of 3 nodes are reachable and up to date. Waiting for n3" in result.stderr
     assert 5 <= sum(paused) < 6
 
 
@@ -214,8 +230,8 @@ def test_a_cluster_that_is_not_formed_says_for_whom_it_waits() -> None:
         "nodes": [me, {"id": "n2", "reachable": False, "reason": "Connection refused"}],
     }
     assert run(calm(found), "cluster-status").stderr.splitlines() == [
-        f"cluster tq: NOT FORMED yet, so it accepts nothing: {waits}",
-        "n2: cannot be reached: Connection refused",
+        f"Unavailable. Cluster tq has not formed yet: {waits}",
+        "n2: cannot be reached: Connection refused. Start its broker or its machine",
     ]
     result, _paused = wait_ready(found, args=("--within", "1s"))
     assert f"not ready within 1s: {waits}" in result.stderr
@@ -224,16 +240,16 @@ def test_a_cluster_that_is_not_formed_says_for_whom_it_waits() -> None:
 def test_transfer_says_who_leads() -> None:
     client = FakeClient()
     result = run(client, "cluster", "transfer", "n2")
-    assert (result.exit_code, result.stderr) == (0, "n2 leads now\n")
+    assert (result.exit_code, result.stderr) == (0, "n2 is now the leader\n")
     assert client.asked == [("transfer_leadership", ("n2",), {})]
-    assert run(FakeClient(), "cluster", "transfer").stderr == "n2 leads now\n"
+    assert run(FakeClient(), "cluster", "transfer").stderr == "n2 is now the leader\n"
     assert json.loads(run(FakeClient(), "cluster", "transfer", "-o", "json").stdout) == {"leader": "n2"}
 
 
 def test_transfer_fails_when_another_node_leads_or_none_can() -> None:
     result = run(FakeClient(), "cluster", "transfer", "n3")
     assert result.exit_code == 1
-    assert "n2 leads now, not n3: there was an election in the meantime" in result.stderr
+    assert "n2 became the leader instead of n3" in result.stderr
     refused = InvalidRequest("n3 cannot lead now: its clock is wrong")
     result = run(FakeClient(transfer_leadership=refused), "cluster", "transfer", "n3")
     assert result.exit_code != 0
@@ -242,7 +258,7 @@ def test_transfer_fails_when_another_node_leads_or_none_can() -> None:
 
 def test_wait_ready_for_more_nodes_than_there_are() -> None:
     result = run(FakeClient(), "cluster", "wait-ready", "--nodes", "3", "--within", "0")
-    assert (result.exit_code, result.stderr) == (1, "tq: not ready within 0s: the cluster has 1 node, not 3\n")
+    assert (result.exit_code, "only 1 node, but --nodes is 3" in result.stderr) == (1, True)
 
 
 def test_status_is_found_under_both_names() -> None:

@@ -76,11 +76,11 @@ def test_who_is_added_is_shown_asked_for_and_followed_until_it_votes() -> None:
     cluster.busy = 3
     result = cluster.run("add", "d", "e", interactive=True, text="y\n")
     assert result.stderr.splitlines() == [
-        "              vote   may fail",
-        "  now            3          1",
-        "  meanwhile      4          1",
-        "  afterwards     5          2",
-        "Add d and e? [y/N]:d and e vote; 2 nodes may fail",
+        "  stage     voters  failures tolerated",
+        "  now            3                   1",
+        "  during         4                   1",
+        "  after          5                   2",
+        "Add d and e? [y/N]:d and e are voters. The cluster tolerates 2 node failures",
     ]
     assert cluster.asked == ["d", "e"]
 
@@ -88,9 +88,9 @@ def test_who_is_added_is_shown_asked_for_and_followed_until_it_votes() -> None:
 def test_a_single_one_stays_a_spare() -> None:
     result = Cluster().run("add", "d", "--yes")
     assert result.stderr.splitlines()[1:] == [
-        "  now            3          1",
-        "  afterwards     3          1",
-        "d follows without a vote, as a spare",
+        "  now            3                   1",
+        "  after          3                   1",
+        "d is a non-voting follower, on standby to replace a removed voter",
     ]
 
 
@@ -98,12 +98,15 @@ def test_who_goes_is_waited_for() -> None:
     cluster = Cluster("abcd", "acd")
     cluster.busy = 1
     result = cluster.run("remove", "b", "--yes")
-    assert result.stderr.splitlines()[-1] == "b is no longer a member: stop its broker; 1 node may fail"
+    assert (
+        result.stderr.splitlines()[-1]
+        == "b is no longer a member. Stop its broker. The cluster tolerates 1 node failure"
+    )
 
 
 def test_a_dead_one_goes_before_its_successor_votes() -> None:
     result = Cluster("abc", "ac", "acd").run("remove", "b", "--yes")
-    assert "no nodes may fail until d votes" in result.stderr
+    assert "cannot tolerate a node failure until d can vote" in result.stderr
     assert "tq cluster wait-ready" in result.stderr
 
 
@@ -111,13 +114,15 @@ def test_one_that_is_down_may_not_fail_again() -> None:
     cluster = Cluster("abcde", "abcd", "abc")
     cluster.emptied = ["b"]
     assert cluster.run("remove", "d", "e", "--dry-run").stdout.splitlines()[1:] == [
-        "  now            5          1",
-        "  meanwhile      4          0",
-        "  afterwards     3          0",
+        "  now            5                   1",
+        "  during         4                   0",
+        "  after          3                   0",
         "b cannot be reached",
     ]
     cluster.steps = [list("abc")]
-    assert cluster.run("remove", "d", "e", "--yes").stderr.endswith("stop their brokers; no nodes may fail\n")
+    assert cluster.run("remove", "d", "e", "--yes").stderr.endswith(
+        "Stop their brokers. The cluster cannot tolerate a node failure\n"
+    )
 
 
 def test_who_is_down_meanwhile_is_named() -> None:
@@ -138,7 +143,7 @@ def test_who_is_down_meanwhile_is_named() -> None:
 @pytest.mark.parametrize("typed", [("add", "e"), ("remove", "a")])
 def test_nothing_is_done_with_dry_run_or_a_no(typed: tuple[str, ...]) -> None:
     cluster = Cluster("abcd", "bcd")
-    assert "afterwards     3" in cluster.run(*typed, "--dry-run").stdout
+    assert "after          3" in cluster.run(*typed, "--dry-run").stdout
     assert cluster.run(*typed, interactive=True, text="n\n").exit_code == 1
     assert cluster.run(*typed).exit_code == 2
     assert cluster.asked == []
@@ -182,8 +187,8 @@ def test_ctrl_c_ends_the_command_alone() -> None:
 def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> None:
     cluster = Cluster("abc")
     cluster.emptied = ["b"]
-    question = "Give up its old directory permanently?"
-    assert "directory of b would be given up permanently" in cluster.run("add", "b", "--dry-run").stdout
+    question = "Permanently discard its old data directory?"
+    assert "directory of b would be permanently discarded" in cluster.run("add", "b", "--dry-run").stdout
     refused = cluster.run("add", "b", interactive=True, text="n\n")
     assert question in refused.output
     assert cluster.asked == []
@@ -191,7 +196,7 @@ def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> Non
     assert cluster.asked == ["b"]
     assert cluster.emptied == [], "it has waited until that runs"
     assert "Add b?" not in result.output
-    assert "b votes; 1 node may fail" in result.stderr
+    assert "b is a voter. The cluster tolerates 1 node failure" in result.stderr
 
 
 DOWN = {"reachable": False, "reason": "the peer has a different cluster secret"}
@@ -257,7 +262,7 @@ def test_a_removal_can_be_withdrawn_while_the_node_is_down() -> None:
     cluster.fields["b"] = DOWN | {"standing": "leaves"}
     result = cluster.run("add", "b", "--yes")
     assert (result.exit_code, cluster.asked) == (0, ["b"])
-    assert "1 node may fail" in result.stderr
+    assert "tolerates 1 node failure" in result.stderr
 
 
 def test_a_replacement_for_a_dead_voter_names_the_next_command() -> None:

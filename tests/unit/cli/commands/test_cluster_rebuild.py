@@ -69,7 +69,7 @@ def test_the_others_are_asked_and_the_directory_joins(file: Path) -> None:
     assert result.exit_code == 0, result.stderr
     assert cluster.where[0] == "127.0.0.1:7390,127.0.0.1:7392"
     assert "lost-1" in result.stderr
-    assert "n2 is admitted with an empty directory. Start its broker" in result.stderr
+    assert "n2 can now rejoin" in result.stderr
     (_, first), (_, incarnation) = cluster.calls
     assert first is None
     assert incarnation != before
@@ -95,7 +95,7 @@ def test_nothing_is_touched_before_the_cluster_says_that_it_can_be_done(file: Pa
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file))
     assert result.exit_code == 2
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), interactive=True, text="n\n")
-    assert "nothing was done" in result.stderr
+    assert "aborted" in result.stderr
     assert start(file).ident().incarnation == before
     assert (file.parent / "data" / "raft" / "term-a").exists()
 
@@ -125,7 +125,7 @@ def test_a_group_of_one_is_told_what_can_be_done(tmp_path: Path) -> None:
     file.write_text('[node]\nid = "n1"\ndata_dir = "data"\n')
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), "--yes")
     assert result.exit_code == 1
-    assert "no other node has its data. Run tq restore" in result.stderr
+    assert "`tq restore`" in result.stderr
 
 
 def test_a_cluster_with_tls_and_keys_is_asked_with_the_files_of_the_node(tmp_path: Path) -> None:

@@ -93,7 +93,9 @@ def test_one_node_after_the_other_the_leader_last() -> None:
     result = cluster.run("--yes")
     assert result.exit_code == 0
     assert cluster.asked == ["ssh h2 upgrade n2", "ssh h3 upgrade n3", "n3 leads", "ssh h1 upgrade n1"]
-    assert result.stderr.splitlines() == [f"{id}: 0.3.0, was 0.2.0; up to date after 2.4s" for id in ("n2", "n3", "n1")]
+    assert result.stderr.splitlines() == [
+        f"{id} restarted with version 0.3.0 (was 0.2.0) and was up to date after 2.4s" for id in ("n2", "n3", "n1")
+    ]
 
 
 @pytest.mark.parametrize(("count", "turns"), [(4, ["n2", "n3", "n4", "leads", "n1"]), (2, ["n2", "n1"])])
@@ -132,7 +134,9 @@ def test_dry_run_shows_the_order_and_the_commands() -> None:
 def test_it_asks_before_it_acts() -> None:
     cluster = Cluster()
     result = cluster.run(interactive=True, text="n\n")
-    assert "n3: ssh h3 upgrade n3\nn1: ssh h1 upgrade n1\nRun this, one after the other? [y/N]" in result.stderr
+    assert (
+        "n3: ssh h3 upgrade n3\nn1: ssh h1 upgrade n1\nRun these commands, one node at a time? [y/N]" in result.stderr
+    )
     assert (result.exit_code, cluster.asked) == (1, [])
     assert cluster.run().exit_code == 2
     assert cluster.asked == []
@@ -151,19 +155,21 @@ def test_it_stops_at_a_node_that_does_not_come_back_and_says_how_to_go_on() -> N
     assert 600 < cluster.time - NOW < 610
     assert result.stderr.splitlines()[1:] == [
         "n3 cannot be reached: Connection refused",  # after ten seconds
-        "tq: not up to date within 10m: n3 cannot be reached: Connection refused",
-        "cluster tq (c1): n1 leads term 3; cannot lose another node",
+        "tq: the nodes were not up to date within 10m: n3 cannot be reached: Connection refused",
+        "Degraded. Cluster tq (c1) cannot tolerate a node failure. Leader: n1 (term 3).",
         "n3: cannot be reached: Connection refused",
-        "done: n2; left: n3 and n1. When n3 is well, go on with: tq cluster roll 'ssh {host} upgrade {id}' n3 n1",
+        "Restarted: n2. Remaining: n3 and n1. When n3 is healthy, resume with: tq cluster roll 'ssh {host} upgrade "
+        "{id}' n3 n1",
     ]
 
     refused = cluster.run("--yes")
     assert refused.exit_code == 1
     assert refused.stderr.splitlines() == [
-        "tq: the cluster cannot spare a node now, so nothing was done",
-        "cluster tq (c1): n1 leads term 3; cannot lose another node",
+        "tq: cannot start a rolling restart: the cluster would have no quorum while a node restarts. Nothing was "
+        "changed",
+        "Degraded. Cluster tq (c1) cannot tolerate a node failure. Leader: n1 (term 3).",
         "n3: cannot be reached: Connection refused",
-        "Start n3, or begin there: tq cluster roll 'ssh {host} upgrade {id}' n3 n1",
+        "Start n3, or restart the unreachable nodes first with: tq cluster roll 'ssh {host} upgrade {id}' n3 n1",
     ]
     assert len(cluster.asked) == 2
 
@@ -178,7 +184,7 @@ def test_the_same_command_goes_on_with_those_that_are_left(build: dict[str, str]
     cluster.nodes["n2"] |= {"started": NOW - 60, **build}
     result = cluster.run("--yes")
     assert cluster.asked == ["ssh h3 upgrade n3", "n3 leads", "ssh h1 upgrade n1"]
-    assert re.match(r"n2 has 0\.(3\.0|2\.0 \(abc\)) already", result.stderr)
+    assert re.match(r"n2 already runs 0\.(3\.0|2\.0 \(abc\))", result.stderr)
 
 
 def test_who_was_upgraded_once_gets_its_turn_when_there_is_a_newer_version() -> None:
@@ -206,7 +212,7 @@ def test_a_command_that_fails_ends_it() -> None:
     result = cluster.run("--yes")
     assert (result.exit_code, len(cluster.asked)) == (1, 1)
     assert "the command for n2 failed with exit code 255" in result.stderr
-    assert "left: n2, n3 and n1" in result.stderr
+    assert "Remaining: n2, n3 and n1" in result.stderr
 
 
 def test_a_command_that_restarts_nothing_is_not_taken_for_an_upgrade() -> None:
@@ -214,7 +220,7 @@ def test_a_command_that_restarts_nothing_is_not_taken_for_an_upgrade() -> None:
     cluster.upgrade = lambda _id: 0
     result = cluster.run("--yes", "--within", "5s")
     assert (result.exit_code, len(cluster.asked)) == (1, 1)
-    assert "not up to date within 5s: n2 has not restarted since the command for it began" in result.stderr
+    assert "not up to date within 5s: n2 has not restarted" in result.stderr
 
 
 def test_a_restart_may_begin_after_the_command_has_ended() -> None:
@@ -229,7 +235,7 @@ def test_a_restart_may_begin_after_the_command_has_ended() -> None:
 
     cluster.pause = pause  # type: ignore[method-assign]
     result = cluster.run("n2", "--yes")
-    assert result.stderr.startswith("n2: 0.2.0 as before; up to date after 3")
+    assert result.stderr.startswith("n2 restarted with version 0.2.0 (unchanged) and was up to date after 3")
 
 
 def test_ctrl_c_leaves_all_as_it_is_and_says_so() -> None:
@@ -243,8 +249,8 @@ def test_ctrl_c_leaves_all_as_it_is_and_says_so() -> None:
     cluster.upgrade = interrupted
     result = cluster.run("--yes")
     assert (result.exit_code, len(cluster.asked)) == (130, 2)
-    assert "tq: interrupted; what has begun on n3 may go on there\ncluster tq (c1): n1 leads" in result.stderr
-    assert "done: n2; left: n3 and n1" in result.stderr
+    assert "may still be running on n3\nHealthy. " in result.stderr
+    assert "Restarted: n2. Remaining: n3 and n1" in result.stderr
 
 
 def test_nobody_takes_over_from_the_leader() -> None:
@@ -265,7 +271,7 @@ def test_a_cluster_that_cannot_spare_a_node_is_left_alone() -> None:
     for args in (["--yes"], ["--dry-run"]):
         result = cluster.run(*args)
         assert (result.exit_code, cluster.asked) == (1, [])
-        assert "the cluster cannot spare a node now, so nothing was done\ncluster tq (c1): NO MAJORITY" in result.stderr
+        assert "Nothing was changed\nUnavailable. Cluster tq (c1) has no quorum" in result.stderr
 
 
 def test_five_can_be_upgraded_while_one_is_dead() -> None:
@@ -273,7 +279,7 @@ def test_five_can_be_upgraded_while_one_is_dead() -> None:
     cluster.nodes["n4"]["started"] = 9e9
     result = cluster.run("--yes")
     assert result.exit_code == 0
-    assert result.stderr.startswith("n4 is left out: it cannot be reached\n")
+    assert result.stderr.startswith("skipping n4")
     assert [asked for asked in cluster.asked if "ssh" in asked] == [f"ssh h{n} upgrade n{n}" for n in (2, 3, 5, 1)]
 
 
@@ -281,8 +287,8 @@ def test_a_node_alone_is_a_pause_and_that_is_said_before() -> None:
     cluster = Cluster(1)
     result = cluster.run("--yes", command="upgrade n1")
     assert result.stderr.splitlines() == [
-        "n1 is the only node: clients and workers wait while it restarts",
-        "n1: 0.3.0, was 0.2.0; up to date after 2.4s",
+        "n1 is the only node, so clients and workers will wait while it restarts",
+        "n1 restarted with version 0.3.0 (was 0.2.0) and was up to date after 2.4s",
     ]
     assert cluster.asked == ["upgrade n1"]
 
@@ -322,14 +328,14 @@ def test_what_a_shell_would_take_for_more_than_a_name_is_refused(id: str, addres
     }
     result = cluster.run("--yes", command=command)
     assert (result.exit_code, cluster.asked) == (1, [])
-    assert f"of {id}: use another of {{host}}, {{id}} and {{address}}" in result.stderr
+    assert f"of {id}: it is a wildcard address or is not safe" in result.stderr
 
 
 @pytest.mark.parametrize(
     ("command", "nodes", "told"),
     [
-        ("systemctl restart tq", [], "write {host}, {id} or {address} into it"),
-        ("ssh", ["{host}", "upgrade"], "there is no node {host}, but n1, n2 and n3. Is the whole command in quotes?"),
+        ("systemctl restart tq", [], "placeholders {host}, {id} or {address}"),
+        ("ssh", ["{host}", "upgrade"], "no node {host}. Its nodes are n1, n2 and n3"),
     ],
 )
 def test_a_slip_does_nothing(command: str, nodes: list[str], told: str) -> None:

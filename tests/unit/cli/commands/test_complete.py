@@ -36,5 +36,5 @@ def test_what_is_no_json_is_not_sent() -> None:
     client = FakeClient()
     result = run(client, "complete", ID, "yes")
     assert result.exit_code == 2
-    assert "A text stands in quotes" in result.stderr
+    assert "double quotes" in result.stderr
     assert client.asked == []

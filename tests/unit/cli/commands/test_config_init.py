@@ -92,9 +92,9 @@ def test_new_nodes_of_a_cluster_that_is_there(tmp_path: Path) -> None:
     """What they are given fits the others, and lists all; nobody else's files change."""
     init(tmp_path, *HOSTS)
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-    assert init(tmp_path, "broker4", "broker5", "--add") == (
-        0, "written; copy each folder to its machine, start the brokers there, and then: tq cluster add broker4 broker5\n"
-    )  # fmt: skip
+    code, told = init(tmp_path, "broker4", "broker5", "--add")
+    assert code == 0
+    assert told.endswith("`tq cluster add broker4 broker5`\n")
     assert {path: path.read_bytes() for path in before} == before
     for name in ("secret", "admin.key", "ca.pem"):
         assert (tmp_path / "broker4" / name).read_bytes() == (tmp_path / "broker1" / name).read_bytes()
@@ -115,10 +115,10 @@ def test_new_nodes_of_a_cluster_that_is_there(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("first", "hosts", "says"),
     [
-        ([], ["broker4"], "no folder of a node"),
+        ([], ["broker4"], "no node directories"),
         (["broker1"], ["broker2"], "1, 3, 5 or 7"),
         (HOSTS, ["broker4", "broker4"], "listed twice"),
-        (HOSTS, ["broker3"], "already exists, and nothing was written: copy it to its machine, or delete it first"),
+        (HOSTS, ["broker3"], "broker3 already exists"),
         (HOSTS, [], "--host"),
     ],
 )
@@ -153,11 +153,11 @@ def test_without_the_key_of_the_ca_nothing_is_added(tmp_path: Path) -> None:
     [
         (["a", "b"], "1, 3, 5 or 7"),
         (["a", "b", "a"], "different"),
-        (["broker1:65533"], "the port must be"),
+        (["broker1:65533"], "from 1 to 65532"),
         (["a:1", "a:1", "b"], "different"),
-        (["../etc"], "a name or an IP address"),
-        ([".."], "a name or an IP address"),
-        (["."], "a name or an IP address"),
+        (["../etc"], "host name or an IP address"),
+        ([".."], "host name or an IP address"),
+        (["."], "host name or an IP address"),
     ],
 )
 def test_hosts_that_cannot_be(tmp_path: Path, hosts: list[str], says: str) -> None:
@@ -189,7 +189,7 @@ def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
     old = alone(tmp_path)
     code, told = init(tmp_path / "new", f"--from={old}", *HOSTS)
     assert code == 0, told
-    assert f"n1 goes on with its data in {old.parent}/tq-data" in " ".join(told.split())
+    assert f"n1 keeps its data in {old.parent}/tq-data" in " ".join(told.split())
     first, *others = (load(tmp_path / "new" / host / "broker.toml", {}).config for host in HOSTS)
     assert (first.node.id, first.node.listen, first.log.level) == ("n1", "0.0.0.0:7400", "error")
     assert (first.node.data_dir, first.cluster.peers[0].client) == (f"{old.parent}/tq-data", "broker1:7400")
@@ -205,11 +205,11 @@ def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("more", "hosts", "says"),
     [
-        ("", ["broker1:7000", "b", "c"], "its clients know port 7400"),
+        ("", ["broker1:7000", "b", "c"], "must use port 7400"),
         ("", [], "--host"),
         ("", ["a", "b", "c", "--add"], "--add"),
         ('[tls]\nca_file = "a"\ncert_file = "b"\nkey_file = "c"', HOSTS, "--add"),
-        ('[auth]\nrequired = false\n[cluster]\npeers = [{id = "n1", peer = "127.0.0.1:1", client = "a:2"}]', HOSTS, "a key"),
+        ('[auth]\nrequired = false\n[cluster]\npeers = [{id = "n1", peer = "127.0.0.1:1", client = "a:2"}]', HOSTS, "auth.required"),
     ],
 )  # fmt: skip
 def test_a_node_that_cannot_go_on_like_that(tmp_path: Path, more: str, hosts: list[str], says: str) -> None:

@@ -62,7 +62,7 @@ def run(broker: MemoryBroker, *args: str, terminal: bool = False) -> Result:
 
 def test_a_schedule_is_set_and_listed_in_both_time_zones(broker: MemoryBroker) -> None:
     done = run(broker, "set", "report", "30 2 * * *", "--tz", "Europe/Berlin", "--type", "report", "--payload", "{}")
-    assert done.stdout == ("report runs at 2024-10-27 02:30 CEST, 2024-10-28 02:30 CET, 2024-10-29 02:30 CET\n")
+    assert done.stdout.endswith(" at 2024-10-27 02:30 CEST, 2024-10-28 02:30 CET, 2024-10-29 02:30 CET\n")
     first, second, third, fourth = run(broker, "list", terminal=True).stdout.splitlines()
     assert first.split()[:4] == ["name", "next", "next", "utc"]
     assert "report  2024-10-27 02:30 CEST  2024-10-27T00:30Z  never" in second
@@ -78,23 +78,23 @@ def test_a_schedule_is_set_and_listed_in_both_time_zones(broker: MemoryBroker) -
 
 
 def test_a_schedule_is_paused_resumed_run_and_removed(broker: MemoryBroker) -> None:
-    assert (
-        run(broker).stderr
-        == "there are no schedules: tq cron set makes one, and so does @app.cron in the code of an app\n"
-    )
+    assert "`tq cron set`" in run(broker).stderr
     run(broker, "set", "beat", "@every 1h", "--type", "beat", "--jitter", "5s", "--grace", "2m")
-    assert (
-        run(broker, "pause", "beat", "--reason", "holidays").stdout == "beat is paused; tq cron resume beat ends it\n"
-    )
+    assert "`tq cron resume beat`" in run(broker, "pause", "beat", "--reason", "holidays").stdout
     assert "holidays" in run(broker, terminal=True).stdout
-    assert run(broker, "resume", "beat").stdout == "beat runs next at 2024-10-26 13:00 UTC\n"
+    assert run(broker, "resume", "beat").stdout.endswith(" at 2024-10-26 13:00 UTC\n")
     id = run(broker, "run", "beat").stdout.strip()
     assert broker.client.get(id).type == "beat"
     again = json.loads(run(broker, "run", "beat", "-o", "json").stdout)["id"]
     assert broker.client.get(again).type == "beat"
     assert run(broker, "remove", "beat").exit_code == 2
-    assert run(broker, "remove", "beat", "--yes").stdout == "beat is removed\n"
+    assert run(broker, "remove", "beat", "--yes").stdout == "removed schedule beat\n"
     assert run(broker, "remove", "beat", "--yes").exit_code == 1
+
+
+def test_an_invalid_argument_is_not_reported_as_an_option(broker: MemoryBroker) -> None:
+    result = run(broker, "set", "beat", "0 25 * * *", "--type", "beat")
+    assert result.stderr.startswith("tq: invalid EXPRESSION '0 25 * * *'")
 
 
 def test_times_in_utc_are_told_once(broker: MemoryBroker) -> None:
@@ -124,7 +124,7 @@ def test_the_schedules_of_a_module_are_declared_and_old_ones_removed(
     for number, name in enumerate(("old", "new")):
         (tmp_path / f"crontasks{number}.py").write_text(TASKS.format(name=name))
     broker.client.set_cron("by-hand", "@daily", "clean")
-    assert run(broker, "sync", "crontasks0").stdout == "declared: old\n"
+    assert run(broker, "sync", "crontasks0").stdout == "registered: old\n"
     assert run(broker, "sync", "crontasks1", "--prune", "--dry-run").stdout == "would remove: old\n"
-    assert run(broker, "sync", "crontasks1", "--prune", "--yes").stdout == "declared: new\nremoved: old\n"
+    assert run(broker, "sync", "crontasks1", "--prune", "--yes").stdout == "registered: new\nremoved: old\n"
     assert [(one.name, one.by_hand) for one in broker.client.crons()] == [("by-hand", True), ("new", False)]

@@ -47,7 +47,7 @@ def test_no_more_lines_than_somebody_reads() -> None:
         *(event(at, "completed", time=7 + at / 10_000) for at in range(5_000)), event(9_999, "completed", time=9)
     )
     assert len(lines) == LINES_A_SECOND + 2
-    assert lines[LINES_A_SECOND] == f"and {5_000 - LINES_A_SECOND:,} more in that second"
+    assert lines[LINES_A_SECOND].startswith(f"and {5_000 - LINES_A_SECOND:,} more ")
 
 
 PLACES = [Places(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}", f"n{n}") for n in (1, 2, 3)]
@@ -69,16 +69,16 @@ def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: P
     (tmp_path / "n1.toml").touch()
     result = run(FakeClient(), "dev", "--data", str(tmp_path))
     assert result.exit_code == 2
-    assert "the data of a cluster" in result.stderr
+    assert "--nodes" in result.stderr
 
 
 @pytest.mark.parametrize(
     ("args", "says"),
     [
         (["--nodes", "2"], "one of 1, 3, 5, 7"),
-        (["--kill", "n1", "--start", "n1"], "not both"),
+        (["--kill", "n1", "--start", "n1"], "--kill and --start"),
         (["--kill", "n1", "--listen", "127.0.0.1:1"], "tq dev --nodes 3"),
-        (["gone.py"], "there is no file gone.py"),
+        (["gone.py"], "gone.py does not exist"),
     ],
 )
 def test_what_it_cannot_do(args: list[str], says: str) -> None:

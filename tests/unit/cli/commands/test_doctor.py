@@ -35,13 +35,13 @@ HEALTHY = status(NODE, {**NODE, "id": "n2", "role": "follower"}, {**NODE, "id": 
 def test_a_healthy_cluster() -> None:
     found = run(calm(cluster_status=HEALTHY), "doctor")
     assert found.exit_code == 0, found.stdout
-    assert "WRONG" not in found.stdout
+    assert "FAIL" not in found.stdout
 
 
 @pytest.mark.parametrize(
     ("answer", "words"),
     [
-        (status({**NODE, "clock": "far"}, NODE, NODE), "set it"),
+        (status({**NODE, "clock": "far"}, NODE, NODE), "clock"),
         (status(NODE, {**NODE, "version": "1.9"}, NODE), "1.9 and 2.0"),
         (
             status({**NODE, "revision": "3a867e22"}, {**NODE, "revision": "25ce1269"}, NODE),
@@ -59,7 +59,7 @@ def test_a_healthy_cluster() -> None:
             status(NODE, NODE, {"id": "n3", "reachable": False, "reason": "silence"}, may_lose=0),
             "cannot be reached: silence",
         ),
-        (status(NODE, NODE, NODE, leader=None), "NO LEADER"),
+        (status(NODE, NODE, NODE, leader=None), "no leader"),
         (BrokerUnavailable("cannot reach it"), "tq broker --config FILE"),
         (Unauthenticated("this cluster requires an API key"), "requires an API key"),
     ],
@@ -86,7 +86,7 @@ def test_a_node_is_examined_and_its_cluster_asked(tmp_path: Path) -> None:
     assert client.where[0] == "127.0.0.1:7999"
     file.write_text('[node]\nid = "n1"\nlisten = "nowhere"\n')
     found = run(client, "doctor", "--config", str(file))
-    assert (found.exit_code, found.stdout.count("WRONG")) == (1, 1)
+    assert (found.exit_code, found.stdout.count("FAIL")) == (1, 1)
     assert "cluster" not in found.stdout, "nobody knows where it is"
 
 
@@ -116,7 +116,7 @@ def test_a_node_outside_of_the_cluster_is_told_how_it_comes_in(machine: Path) ->
             str(machine / "broker.toml"),
         )
         assert found.exit_code == code, found.output
-        assert ("start its broker, then tq cluster add broker1" in found.stdout) == (not waiting)
+        assert ("Start its broker and run `tq cluster add broker1`" in found.stdout) == (not waiting)
 
 
 def test_a_rejected_node_is_told_the_reason(machine: Path) -> None:
@@ -140,7 +140,7 @@ def test_a_key_with_which_no_broker_starts_is_named(machine: Path) -> None:
     (machine / "admin.key").chmod(0o644)
     found = run(calm(cluster_status=HEALTHY), "doctor", "--config", str(machine / "broker.toml"))
     assert found.exit_code == 1
-    assert "WRONG auth.admin_key_file" in found.stdout
+    assert "FAIL auth.admin_key_file" in found.stdout
 
 
 def test_what_clients_will_refuse_is_a_finding(machine: Path) -> None:
@@ -150,7 +150,7 @@ def test_what_clients_will_refuse_is_a_finding(machine: Path) -> None:
     found = run(calm(cluster_status=HEALTHY), "doctor", "--config", str(machine / "broker.toml"))
     assert found.exit_code == 1
     assert found.stdout.count("chmod 600") == 1, "once"
-    assert "WRONG broker1: configuration: clients may reject this node's certificate: " in found.stdout
+    assert "FAIL broker1: configuration: clients may reject this node's certificate: " in found.stdout
 
 
 def test_half_a_pair_is_named(machine: Path) -> None:
@@ -183,15 +183,15 @@ def test_of_a_cluster_that_does_not_form_each_node_is_asked() -> None:
 
     found = run(calm(cluster_status=answer), "doctor", "--brokers", "127.0.0.1:1,127.0.0.1:2")
     assert found.exit_code == 1
-    assert found.stdout.count("NOT FORMED") == 2
+    assert found.stdout.count("not formed") == 2
     assert "too old" in found.stdout
 
 
 def test_what_waits_for_somebody_is_told_too() -> None:
     found = run(FakeClient(cluster_status=HEALTHY, crons=[]), "doctor")
     assert found.exit_code == 1
-    assert "WRONG No worker takes tasks from mail, and 8 tasks wait" in found.stdout
-    assert "note  2 tasks failed for good" in found.stdout, "that can wait until morning"
+    assert "FAIL No worker takes tasks from queue mail, and 8 tasks" in found.stdout
+    assert "note 2 dead tasks" in found.stdout, "that can wait until morning"
 
 
 def test_a_schedule_that_does_not_do_what_it_says_is_named() -> None:
@@ -200,6 +200,6 @@ def test_a_schedule_that_does_not_do_what_it_says_is_named() -> None:
     old = attrs.evolve(good, name="old", expression="*/90 * * * *")
     found = run(calm(cluster_status=HEALTHY, crons=[good, old]), "doctor")
     assert found.exit_code == 0, found.stdout
-    assert "old is '*/90 * * * *': " in found.stdout
+    assert "old ('*/90 * * * *'): " in found.stdout
     assert 'write "@every 90m"' in found.stdout
     assert "good" not in found.stdout

@@ -42,25 +42,25 @@ def test_every_state_has_a_next_step(state: str) -> None:
         ({"state": "pending", "ahead": 0}, "tq workers"),
         ({"state": "pending", "limit": {"name": "concurrency_key", "held_by": ["x"]}}, "tq explain x"),
         ({"state": "pending", "ahead": 7, "limit": {"name": "concurrency"}}, "tq queues set"),
-        ({"state": "scheduled", "history": [FAILED]}, f"tq status {ID} -v shows the traceback"),
+        ({"state": "scheduled", "history": [FAILED]}, f"`tq status {ID} -v`"),
         ({"state": "scheduled"}, f"tq cancel {ID}"),
-        ({"state": "waiting", "reason": "asleep"}, "it continues by itself"),
-        ({"state": "waiting", "reason": "asleep", "question": "q"}, "tq complete q JSON answers that"),
+        ({"state": "waiting", "reason": "asleep"}, "resumes automatically"),
+        ({"state": "waiting", "reason": "asleep", "question": "q"}, "`tq complete q JSON`"),
         ({"state": "running"}, f"tq status {ID} --watch"),
-        ({"state": "running", "cancelling": True}, "after its grace the task is cancelled"),
-        ({"state": "completed"}, f"tq status {ID} shows its result"),
-        ({"state": "running", "members": {"total": 2}}, f"tq cancel {ID} cancels all members"),
+        ({"state": "running", "cancelling": True}, "grace period"),
+        ({"state": "completed"}, f"`tq status {ID}`"),
+        ({"state": "running", "members": {"total": 2}}, f"all members, run `tq cancel {ID}`"),
         ({"state": "dead", "members": {"total": 2}, "failed_members": [["one", "dead"]]}, "tq explain one"),
         ({"state": "dead", "reason": "poison"}, 'executor="process"'),
-        ({"state": "dead", "reason": "attempts", "history": [FAILED]}, "-v shows the traceback"),
+        ({"state": "dead", "reason": "attempts", "history": [FAILED]}, f"`tq status {ID} -v`"),
         ({"state": "dead", "reason": "deadline"}, "deadline"),
         ({"state": "dead", "reason": "permanent"}, f"tq retry {ID}"),
-        ({"state": "dead", "reason": "futile"}, "goes on where it stopped"),
-        ({"state": "dead", "reason": "unmet"}, "runs that one again, too"),
+        ({"state": "dead", "reason": "futile"}, "resumes where"),
+        ({"state": "dead", "reason": "unmet"}, "retries that dependency"),
         ({"state": "cancelled"}, f"tq retry {ID}"),
-        ({"state": "cancelled", "is_undone": True}, "runs it again as a new task"),
+        ({"state": "cancelled", "is_undone": True}, f"`tq run-again {ID}`"),
         ({"state": "dead", "is_undone": True, "run_again_by": "heir"}, "tq explain heir"),
-        ({"state": "dead", "is_undone": True, "refused_undos": [["u", "refund", "full"]]}, "do by hand what refund would"),
+        ({"state": "dead", "is_undone": True, "refused_undos": [["u", "refund", "full"]]}, "compensation refund"),
         ({"state": "expired"}, f"tq retry {ID}"),
     ],
 )  # fmt: skip
@@ -89,8 +89,8 @@ def test_a_task_that_waits_for_its_backoff() -> None:
         "  1970-01-12 13:45:40Z      1m  submitted",
         "  1970-01-12 13:46:00Z     40s  attempt 1 failed on w1 after 10s: ValueError: bad news",
         "",
-        f"next: tq status {ID} -v shows the traceback",
-        f"next: it runs by itself when it is due; tq cancel {ID} cancels it",
+        f"next: run `tq status {ID} -v` to see the traceback",
+        f"next: the task starts automatically when it is due. To cancel it, run `tq cancel {ID}`",
     ]
 
 
@@ -115,18 +115,18 @@ def test_the_whole_life_is_told() -> None:
     )
     assert [line.split("Z  ")[1] for line in lines_of(found) if line.startswith("  ")] == [
         "submitted",
-        "… 4 older attempts are not kept",
+        "… 4 older attempts are no longer stored",
         "attempt 1 crashed on w1 after 5s",
         "attempt 1 snoozed on w2 after 1s",
         "attempt 1 timed out on w2 after 10s: TimeoutError: 10 s are over",
-        "an outcome of an older attempt was refused on w1 (3 times)",
+        "rejected a late result from an earlier attempt on w1 (3 times)",
         "dead (deadline)",
     ]
 
 
 def test_running_is_told_with_where() -> None:
     found = explained("running on w1", state="running", started_at=NOW - 3, attempt=2, worker="w1")
-    assert "attempt 2 began on w1" in lines_of(found)[2]
+    assert "attempt 2 started on w1" in lines_of(found)[2]
 
 
 def test_verbose_shows_the_facts() -> None:
@@ -138,7 +138,8 @@ def test_programs_get_all_of_it() -> None:
     shown = json.loads(run(FakeClient(explain=found), "explain", ID, "-o", "json").stdout)
     assert shown["why"] == "pending: first in line"
     assert shown["facts"]["ahead"] == 0
-    assert shown["next"] == ["a free worker takes it at once: tq workers shows whether all are busy"]
+    (advice,) = shown["next"]
+    assert "free slot" in advice
 
 
 def test_ids_in_the_sentence_are_written_as_everywhere() -> None:

@@ -21,7 +21,7 @@ def test_it_shows_what_failed_where():
 
 
 def test_without_failures_it_says_so():
-    assert "nothing has failed" in run(FakeClient(failures=[]), "failures", terminal=True).stderr
+    assert "no dead or retrying tasks" in run(FakeClient(failures=[]), "failures", terminal=True).stderr
 
 
 def test_a_place_is_a_filter():
@@ -35,5 +35,8 @@ def test_eighty_columns_have_the_function_and_the_message() -> None:
     group = FailureGroup("billing", "shop.billing.invoices.charge", "shop.errors.CardRefused", "shop/billing/invoices.py:charge", 2, 1, NOW - 60, NOW, "no such card", ID)  # fmt: skip
     header, line = run(FakeClient(failures=[group]), "failures", terminal=True, size=(80, 24)).stdout.splitlines()
     assert "message" in header
-    assert ":charge " in line
+    assert " CardRefused " in line
+    assert " shop/billing/invoices.py:charge " in line
     assert "no such card" in line
+    wide = run(FakeClient(failures=[group]), "failures", "--wide", terminal=True, size=(80, 24)).stdout
+    assert {group.type, group.queue, ID} <= set(wide.split())

@@ -19,14 +19,14 @@ def test_it_lists_what_is_done_to_which_tasks() -> None:
     assert [found[name] for name in ("verb", "state", "done", "failed", "by")] == ["cancel", "running", "5", "1", "ana"]
     assert "\tlimit\t" in second
     assert json.loads(run(FakeClient(), "jobs", "-o", "json").stdout)[0]["filter"]["queue"] == "mail"
-    assert "there are no jobs" in run(FakeClient(jobs=[]), "jobs", terminal=True).stderr
+    assert "no bulk operations" in run(FakeClient(jobs=[]), "jobs", terminal=True).stderr
 
 
 def test_first_digits_name_a_job() -> None:
     client = FakeClient(jobs=[JOB, OVER])
     assert "queue mail" in run(client, "jobs", "show", "0192-f3c4").stdout
     assert client.asked[-1] == ("get_job", (ID,), {})
-    for digits, said in (("0192", "several jobs begin with '0192'"), ("ffff", "no job begins with 'ffff'")):
+    for digits, said in (("0192", "'0192' matches several"), ("ffff", "'ffff' matches no")):
         result = run(client, "jobs", "stop", digits)
         assert (result.exit_code, said in result.stderr) == (1, True)
 
@@ -34,10 +34,10 @@ def test_first_digits_name_a_job() -> None:
 def test_stop() -> None:
     stopped = attrs.evolve(JOB, finished=True, end="stopped", stopped_by="ben")
     client = FakeClient(stop_job=stopped)
-    assert run(client, "jobs", "stop", ID).stdout == f"cancel {ID} is stopped: 5 tasks done\n"
+    assert run(client, "jobs", "stop", ID).stdout == f"bulk cancel {ID} stopped. Tasks changed: 5\n"
     assert client.asked == [("stop_job", (ID,), {})]
     late = run(FakeClient(stop_job=OVER), "jobs", "stop", ID)
-    assert late.stdout == f"cancel {OVER.operation} was over before (limit): 5 tasks done\n"
+    assert f"{OVER.operation} had already finished (limit)" in late.stdout
 
 
 def test_a_job_of_the_first_release_has_little_to_tell() -> None:

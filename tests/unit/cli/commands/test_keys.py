@@ -111,20 +111,20 @@ def test_list_revoke_and_audit(client: Any) -> None:
     rows = [dict(zip(header.split("\t"), line.split("\t"), strict=True)) for line in lines]
     assert {(row["name"], row["role"], row["queues"]) for row in rows} == {("ci", "app", "mail.*"), ("w", "worker", "")}
     assert run(client, "keys", "revoke", "ci").stderr.endswith("Confirm with --yes.\n"), "there is no --dry-run"
-    assert run(client, "keys", "revoke", "ci", "--yes").stdout.startswith("ci (")
+    assert run(client, "keys", "revoke", "ci", "--yes").stdout.startswith("revoked API key ci (")
     assert [row["name"] for row in json.loads(run(client, "keys", "-o", "json").stdout)] == ["w"]
     everything = json.loads(run(client, "keys", "--all", "-o", "json").stdout)
     assert {row["name"]: row["ended"] for row in everything} == {"ci": "revoked", "w": None}
     assert run(client, "keys", "revoke", "nobody", "--yes").exit_code == 1
     shown = run(client, "audit", "--what", "key.revoke").stdout.splitlines()
     assert [line.split("\t")[4] for line in shown] == ["outcome", "NOT_FOUND", ""]
-    assert "no changes match" in run(client, "audit", "--by", "ben", terminal=True).stderr
+    assert "no audit log entries" in run(client, "audit", "--by", "ben", terminal=True).stderr
 
 
 @pytest.mark.parametrize(
     ("typed", "why"),
     [
-        (["--role", "boss"], "must be app"), (["--rate", "500/m"], "500/s"), (["--expires", "soon"], "--expires"),
+        (["--role", "boss"], "one of: app"), (["--rate", "500/m"], "500/s"), (["--expires", "soon"], "--expires"),
         (["--queue", "a*b"], "only at the end"),
     ],
 )  # fmt: skip

@@ -35,7 +35,7 @@ def test_bars_by_band_narrow() -> None:
 def test_what_has_no_room_is_named() -> None:
     result = run(FakeClient(queues=QUEUES), "queue-depth", terminal=True, size=(50, 24))
     assert lines(result.stdout)[0] == "queue   pending  high  normal  low  running"
-    assert result.stderr == "no room for oldest, scheduled: widen the terminal, or --output json\n"
+    assert result.stderr.startswith("hidden columns: oldest, scheduled. ")
 
 
 def test_bars_have_colours_where_they_are_wanted() -> None:

@@ -58,16 +58,16 @@ def test_the_queues_on_a_narrow_terminal() -> None:
         "mail          2        0          0     0  by ann: provid…",
         "images       80        0          4     0",
     ]
-    assert "no room for max length" in result.stderr
+    assert "hidden columns: max length" in result.stderr
 
 
 def test_pause_and_resume() -> None:
     client = FakeClient()
     done = run(client, "queues", "pause", "mail", "--reason", "provider is down")
-    assert run(client, "queues", "resume", "mail").stdout == "mail was not paused\n"
+    assert run(client, "queues", "resume", "mail").stdout == "queue mail was not paused\n"
     client.answers["queues"] = [SET]
-    assert done.stdout == "mail is paused; tq queues resume mail ends it\n"
-    assert run(client, "queues", "resume", "mail").stdout == "mail is not paused any more\n"
+    assert "`tq queues resume mail`" in done.stdout
+    assert run(client, "queues", "resume", "mail").stdout == "resumed queue mail\n"
     assert [asked for asked in client.asked if asked[0] != "queues"] == [
         ("pause", ("mail",), {"reason": "provider is down"}), ("resume", ("mail",), {}), ("resume", ("mail",), {})
     ]  # fmt: skip
@@ -112,7 +112,7 @@ def test_wrong_usage(args: list[str]) -> None:
 def test_no_queues_is_said() -> None:
     for command in ("queues", "queue-depth"):
         result = run(FakeClient(queues=[]), command, terminal=True)
-        assert (result.stdout, result.stderr) == ("", "No queues yet. A queue appears with its first task.\n")
+        assert (result.stdout, "no queues" in result.stderr) == ("", True)
         assert run(FakeClient(queues=[]), command, "-o", "json").stdout == "[]\n"
 
 
@@ -125,10 +125,10 @@ def test_an_option_before_the_verb_is_refused_and_not_passed_over() -> None:
     client = FakeClient()
     result = run(client, "queues", "--brokers", "prod:7379", "pause", "mail")
     assert (result.exit_code, client.asked) == (2, [])
-    assert "write it after pause" in result.stderr
+    assert "after the subcommand 'pause'" in result.stderr
 
 
 def test_a_bound_of_nothing_is_said() -> None:
     """To other programs 0 means that there is no bound."""
     result = run(FakeClient(), "queues", "set", "mail", "--max-length", "0")
-    assert (result.exit_code, result.stderr) == (0, "mail takes no tasks now; --max-length default removes the bound\n")
+    assert (result.exit_code, "--max-length default" in result.stderr) == (0, True)

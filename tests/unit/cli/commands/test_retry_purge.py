@@ -32,7 +32,7 @@ def test_with_an_id_that_is_none_nothing_is_changed() -> None:
     client = FakeClient()
     result = run(client, "retry", ID, "nonsense")
     assert result.exit_code == 2
-    assert "'nonsense' is not an id: write a UUID, or its first digits, at least 4" in result.stderr
+    assert "'nonsense' is not a task ID" in result.stderr
     assert client.asked == []
 
 
@@ -74,9 +74,8 @@ def test_dry_run_changes_nothing(verb: str) -> None:
     found = json.loads(result.stdout)
     assert (found["would"], found["count"], found["at_least"], found["as_of"]) == (verb, 3, False, AS_OF)
     assert [row["id"] for row in found["first"]] == [ID] * 3
-    assert result.stderr == (
-        f"would {verb} 3 tasks; nothing was done\nto touch nothing newer, add --as-of 2001-09-09T01:46:40.250Z\n"
-    )
+    assert result.stderr.startswith(f"would {verb} 3 tasks")
+    assert result.stderr.endswith("--as-of 2001-09-09T01:46:40.250Z\n")
     run(client, verb, ID, "--dry-run")
     assert {name for name, _args, _fields in client.asked} == {"dry_run", "get"}
 
@@ -97,7 +96,7 @@ def test_the_question_says_how_many() -> None:
     args = ["--queue", "mail", "--since", "2h"]
     asked = run(FakeClient(), "retry", *args, interactive=True, text="n\n")
     assert "Retry 3 tasks with queue mail, since 2h? [y/N]" in asked.stderr
-    assert "nothing was done" in asked.stderr
+    assert asked.exit_code == 1
     many = FakeClient(dry_run=DryRun("purge", 70_000, True, (task(),) * 20, AS_OF))
     assert "Purge at least 70,000 tasks with" in run(many, "purge", *args, interactive=True, text="n\n").stderr
     some = FakeClient(dry_run=DryRun("purge", 500, False, (task(),) * 20, AS_OF))
@@ -105,7 +104,7 @@ def test_the_question_says_how_many() -> None:
     assert "Purge the first 500 tasks with" in asked.stderr
     undone = FakeClient(dry_run=DryRun("purge", 2, False, (task(),) * 2, AS_OF, 7))
     asked = run(undone, "purge", *args, interactive=True, text="n\n")
-    assert "since 2h, and submit 7 to undo what they did? [y/N]" in asked.stderr
+    assert "7 tasks to compensate" in asked.stderr
 
 
 def test_where_nothing_matches_nothing_is_asked() -> None:
@@ -137,8 +136,8 @@ OLD = Job(ID, "purge", 1_500, 1_500, False)
 @pytest.mark.parametrize(
     ("job", "said"),
     [
-        (JOB, f"job {ID}\npurged 5 so far\nstopped waiting; the broker continues: 5 purged so far. To stop it: tq jobs stop {ID}\n"),
-        (OLD, "purged 1,500 so far\nstopped waiting; the broker continues: 1,500 purged so far\n"),
+        (JOB, f"(5 purged so far). To stop it, run `tq jobs stop {ID}`\n"),
+        (OLD, "continues (1,500 purged so far)\n"),
     ],
     ids=["today", "first release"],
 )  # fmt: skip
@@ -148,20 +147,22 @@ def test_ctrl_c_ends_the_waiting_and_says_that_the_work_goes_on(job: Job, said: 
         raise KeyboardInterrupt
 
     result = run(FakeClient(purge_where=purge), "purge", "--state", "completed", "--yes")
-    assert (result.exit_code, result.stderr) == (130, said)
+    assert result.exit_code == 130
+    assert result.stderr.startswith(f"started bulk operation {ID}") == (job is JOB)
+    assert result.stderr.endswith(said)
 
 
 def test_who_waits_for_a_job_learns_that_it_was_stopped() -> None:
     stopped = attrs.evolve(JOB, finished=True, end="stopped", stopped_by="ben")
     result = run(FakeClient(retry_where=stopped), "retry", "--state", "dead", "--yes")
     assert (result.exit_code, result.stdout) == (1, "retried 5 tasks\n")
-    assert result.stderr == "tq: the job was stopped by ben; what it had not reached is unchanged\n"
+    assert "stopped by ben" in result.stderr
 
 
 def test_ctrl_c_before_an_answer_promises_nothing() -> None:
     result = run(FakeClient(retry_where=KeyboardInterrupt()), "retry", "--state", "dead", "--yes")
     assert result.exit_code == 130
-    assert "it may or may not have started" in result.stderr
+    assert "may or may not have started" in result.stderr
 
 
 def test_progress_on_a_terminal_stays_on_its_line() -> None:
@@ -193,7 +194,7 @@ def test_ctrl_c_at_the_question_does_nothing() -> None:
     client = FakeClient()
     result = run(client, "purge", ID, interactive=True, text="")  # the end of the input is taken for it
     assert result.exit_code == 130
-    assert result.stderr.endswith("\ntq: nothing was done\n")
+    assert "\ntq: aborted" in result.stderr
     assert [verb for verb, *_ in client.asked] == ["get"]
 
 
@@ -202,7 +203,7 @@ def test_retry_alone() -> None:
     run(client, "retry", ID, "--alone")
     assert client.asked[-1][2] == {"delay": 0.0, "alone": True}
     result = run(client, "retry", "--state", "dead", "--alone", "--yes")
-    assert (result.exit_code, "goes with ids" in result.stderr) == (2, True)
+    assert (result.exit_code, "--alone" in result.stderr) == (2, True)
 
 
 def with_nested_group() -> FakeClient:

@@ -28,7 +28,7 @@ def test_a_step_is_named_or_counted(typed: list[str], key: str | None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("step", "said"), [("load", "by its place, 2, 3"), ("Shop", "it has charge, load, Shop.send"), ("6", "")]
+    ("step", "said"), [("load", "position: 2, 3"), ("Shop", "are: charge, load, Shop.send"), ("6", "")]
 )
 def test_what_is_no_single_step_is_not_sent(step: str, said: str) -> None:
     client = FakeClient(steps=StepPage(STEPS, None))

@@ -13,7 +13,10 @@ from tq.testing import memory_broker
 
 def test_a_line_a_number_and_one_document() -> None:
     assert "tasks.pending\t4" in run(FakeClient(), "stats").stdout.splitlines()
-    assert "tasks.pending  4      can start now" in run(FakeClient(), "stats", terminal=True).stdout.splitlines()
+    assert (
+        f"tasks.pending  4      {words('tasks.pending')}"
+        in run(FakeClient(), "stats", terminal=True).stdout.splitlines()
+    )
     assert json.loads(run(FakeClient(), "stats", "-o", "json").stdout) == {"node": "n1", "tasks": {"pending": 4}}
 
 

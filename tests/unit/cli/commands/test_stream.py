@@ -27,7 +27,7 @@ def client(*pages: list[Part]) -> FakeClient:
 )
 def test_parts_are_shown_until_the_task_has_ended(parts: list[Part], shown: str) -> None:
     result = run(client([], parts[:1], parts[1:]), "stream", ID)
-    assert (result.stdout, result.stderr) == (shown, "the task has ended: completed\n")
+    assert (result.stdout, result.stderr) == (shown, "the task finished: completed\n")
 
 
 def test_programs_get_a_line_for_each() -> None:

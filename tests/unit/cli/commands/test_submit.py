@@ -59,7 +59,7 @@ def test_submit_after_others() -> None:
     assert run(client, "submit", "-t", "echo", "--after", ID, "--after", f"{ID}:failure").exit_code == 0
     assert client.asked[-1][2]["depends_on"] == [After(ID), After(ID, on="failure")]
     result = run(client, "submit", "-t", "echo", "--after", f"{ID}:end")
-    assert (result.exit_code, "write ID, ID:failure or ID:done" in result.stderr) == (2, True)
+    assert (result.exit_code, "ID, ID:failure or ID:done" in result.stderr) == (2, True)
 
 
 def test_payloads_from_files_and_pipes(tmp_path: Path) -> None:
@@ -81,7 +81,7 @@ def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
 @pytest.mark.parametrize(
     ("args", "queue", "says"),
     [
-        (["photos.thumbnail"], "thumbs", "submitted to queue thumbs, from which its workers take it"),
+        (["photos.thumbnail"], "thumbs", "submitted to queue thumbs"),
         (["photos.thumbnail", "--queue", "thumbs"], "thumbs", ""),
         (
             ["photos.thumbnail", "--queue", "tumbs"],
@@ -95,7 +95,7 @@ def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
         ),
         (["echo"], "default", ""),
         (["thumbnail"], "default", "workers run photos.thumbnail: did you mean that?"),
-        (["other"], "default", "no worker takes other from queue default now, so it waits"),
+        (["other"], "default", "no connected worker takes other from queue default"),
     ],
 )
 def test_a_task_goes_where_its_workers_look(args: list[str], queue: str, says: str) -> None:
@@ -137,7 +137,7 @@ def test_a_moment_to_come() -> None:
 
 def test_a_moment_that_has_passed_is_told() -> None:
     result = run(FakeClient(), "submit", "-t", "echo", "--not-before", "1970-01-02T00:00:00Z")
-    assert (result.exit_code, result.stderr) == (0, "--not-before is in the past, so the task can start at once\n")
+    assert (result.exit_code, result.stderr) == (0, "--not-before is in the past, so the task can start immediately\n")
 
 
 def test_an_id_is_taken_with_what_was_copied_along() -> None:
@@ -180,26 +180,26 @@ def test_who_waits_for_a_slip_in_a_name_is_told_the_near_one() -> None:
     facts = {**FACTS, "type": "ecoh", "has_worker": False}
     client = FakeClient(wait=WaitTimeout("not yet"), explain=Explanation("pending: no worker is connected", facts))
     result = run(client, "submit", "-t", "ecoh", "--wait-timeout", "9")
-    assert result.stderr.splitlines()[:2] == [
-        "no worker takes ecoh from queue default now, so it waits; workers run echo: did you mean that?",
-        "pending: no worker is connected",
-    ]  # fmt: skip
+    warning, explanation = result.stderr.splitlines()[:2]
+    assert "takes ecoh from queue default" in warning
+    assert "echo" in warning.partition("Hint:")[2]
+    assert explanation == "pending: no worker is connected"
 
 
 def test_ctrl_c_before_an_answer_says_whether_a_repeat_is_safe() -> None:
     for args, says in (
-        ([], "with --id or --idempotency-key it would be safe to run it again"),
-        (["--id", ID], "it is safe to run the same command again"),
+        ([], "Running the command again may create a duplicate. Use --id or --idempotency-key"),
+        (["--id", ID], "It is safe"),
     ):
         result = run(FakeClient(submit=KeyboardInterrupt()), "submit", "-t", "echo", *args)
         assert (result.exit_code, result.stdout) == (130, "")
-        assert f"may or may not be submitted; {says}" in result.stderr
+        assert f"may or may not have been submitted. {says}" in result.stderr
 
 
 def test_ctrl_c_names_the_task_that_goes_on() -> None:
     result = run(FakeClient(wait=KeyboardInterrupt()), "submit", "-t", "echo", "--wait")
     assert (result.exit_code, result.stdout) == (130, "")
-    assert f"task {ID} continues: tq status {ID} --watch" in result.stderr
+    assert f"`tq status {ID} --watch`" in result.stderr
 
 
 def test_wait_for_a_task_that_dies_exits_with_1_and_says_why() -> None:
@@ -237,7 +237,7 @@ def test_a_duplicate_is_told_beside_the_answer() -> None:
         (WaitTimeout("has not ended"), 1, "tq explain"),
         (BrokerUnavailable("cannot reach b:1", detail={"sent": False}), 3, "tq dev"),
         (BrokerUnavailable("no answer", detail={"sent": True}), 3, "no answer"),
-        (BrokerUnavailable("no answer", detail={"sent": True}), 3, "which nodes are missing: tq cluster-status"),
+        (BrokerUnavailable("no answer", detail={"sent": True}), 3, "`tq cluster-status`"),
         (PermissionDenied("not yours"), 4, "not yours"),
         (Unauthenticated("it needs a key"), 4, "--api-key-file FILE"),
         (InvalidRequest.of("brokers", "x:y", 'write "host:port"'), 2, "host:port"),
@@ -311,13 +311,13 @@ def test_an_id_that_cannot_be_written_is_a_message(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("tq.cli.commands.submit.say", said.append)
     with pytest.raises(OSError, match="No space"):
         run(FakeClient(), "submit", "-t", "echo")
-    assert said == [f"the task is submitted: {ID}"]
+    assert said == [f"the task was submitted with ID {ID}"]
 
 
 @pytest.mark.parametrize("option", ["--deadline", "--expires-in"])
 def test_a_task_that_can_never_start_is_said(option: str) -> None:
     result = run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "1s")
-    assert "it will never start" in result.stderr
+    assert "will never start" in result.stderr
     assert run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "6s").stderr == ""
 
 
@@ -330,7 +330,7 @@ def test_a_tag_that_is_given_twice_is_one() -> None:
 def test_a_header_has_one_value() -> None:
     result = run(FakeClient(), "submit", "-t", "echo", "--header", "a=1", "--header", "a=2")
     assert result.exit_code == 2
-    assert "a is given twice" in result.stderr
+    assert "'a' is given twice" in result.stderr
 
 
 def test_a_result_cannot_draw_on_a_terminal() -> None:

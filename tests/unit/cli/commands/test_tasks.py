@@ -40,8 +40,8 @@ def test_status_for_people() -> None:
         "started_at  1970-01-12T13:46:10.000Z  (30s ago)",
         "payload     hi",
         "",
-        "attempt  outcome  ended  took  error            worker",
-        "      1  failed   40s    10s   ValueError: bad  w1",
+        "attempt  outcome  ended  duration  error            worker",
+        "      1  failed   40s    10s       ValueError: bad  w1",
     ]
     assert "Traceback" not in result.stdout
     verbose = run(FakeClient(get=info), "status", ID, "-v", terminal=True).stdout
@@ -94,7 +94,7 @@ def test_a_terminal_is_not_flooded_and_not_steered() -> None:
     shown = run(FakeClient(get=info), "status", ID, terminal=True).stdout
     assert "\x1b" not in shown
     assert "\\x1b[2Jxyyy" in shown
-    assert "1,000,005 characters; all of it: --output json" in shown
+    assert "1,000,005 characters; use --output json" in shown
     assert len(shown) < 2_000
     assert "y" * 1_000_000 in run(FakeClient(get=info), "status", ID).stdout, "a pipe gets all of it"
 
@@ -212,7 +212,7 @@ def test_list_wide_and_narrow(width: int, shown: str, hidden: str) -> None:
     ]  # fmt: skip
     result = run(FakeClient(list=Page(tasks, None)), "list", terminal=True, size=(width, 24))
     assert "".join(f"{line.rstrip()}\n" for line in result.stdout.splitlines()) == shown
-    assert (f"no room for {hidden}: widen the terminal" in result.stderr) == bool(hidden)
+    assert (f"hidden columns: {hidden}. " in result.stderr) == bool(hidden)
 
 
 def test_a_narrow_list_has_as_many_digits_of_ids_as_tell_them_apart() -> None:
@@ -226,7 +226,7 @@ def test_a_narrow_list_has_as_many_digits_of_ids_as_tell_them_apart() -> None:
 def test_an_empty_list_is_said_with_what_to_do() -> None:
     nothing = FakeClient(list=Page([], None))
     result = run(nothing, "list", "--state", "dead", "--queue", "mail", terminal=True)
-    assert (result.stdout, result.stderr) == ("", "there is no task with state dead, queue mail\n")
+    assert (result.stdout, result.stderr) == ("", "there are no tasks with state dead, queue mail\n")
     assert "tq submit" in run(nothing, "list").stderr
     assert json.loads(run(nothing, "list", "-o", "json").stdout) == []
 
@@ -259,12 +259,10 @@ def test_digits_that_name_several_tasks_or_none_are_refused() -> None:
     several = FakeClient(list=Page([task(), task(state="dead", id=OTHER)], None))
     result = run(several, "cancel", "0192")
     assert result.exit_code == 1
-    assert result.stderr.startswith("tq: '0192': ")
-    assert (
-        f"several ids begin with this, give more digits:\n  {ID}  pending  echo\n  {OTHER}  dead  echo" in result.stderr
-    )
+    assert result.stderr.startswith("tq: the prefix '0192' matches several")
+    assert f":\n  {ID}  pending  echo\n  {OTHER}  dead  echo" in result.stderr
     assert [name for name, _args, _fields in several.asked] == ["list"], "nothing was cancelled"
-    assert "no task whose id begins with 0192" in run(FakeClient(list=Page([], None)), "status", "0192").stderr
+    assert "no task ID starts with 0192" in run(FakeClient(list=Page([], None)), "status", "0192").stderr
 
 
 @pytest.mark.parametrize("text", [ID, ID.replace("-", ""), ID.upper()])
@@ -304,10 +302,10 @@ def test_status_says_what_a_task_remembers() -> None:
     client = FakeClient(steps=StepPage(STEPS, None))
     shown = run(client, "status", ID, terminal=True, size=(120, 24)).stdout.splitlines()
     assert [line.rstrip() for line in shown[-4:]] == [
-        "step    result                          took   started  undo",
-        f'charge  "R1"                            500ms  1m40s    {ID}',
-        "send    Away: no mail                   10s    1m30s",
-        "sleep   until 1970-01-12T13:47:40.000Z  1m     1m",
+        "step    result                          duration  started  undo",
+        f'charge  "R1"                            500ms     1m40s    {ID}',
+        "send    Away: no mail                   10s       1m30s",
+        "sleep   until 1970-01-12T13:47:40.000Z  1m        1m",
     ]
     last = run(client, "status", ID).stdout.splitlines()[-2]
     assert last == "step\tsend\tresult Away: no mail\ttook 10s\tstarted_at 1970-01-12T13:45:10.000Z"

@@ -46,9 +46,9 @@ def test_kept(played: list[tuple[int, int]]) -> None:
     assert played == [(1, 5), (2, 5), (3, 5)]
     assert result.exit_code == 0
     assert "runs      3 clusters of 5 nodes, seeds 1 to 3, in " in result.stdout
-    assert "work      300 tasks submitted, 3,000 answers, 150 events received" in result.stdout
+    assert "work      300 tasks submitted, 3,000 responses, 150 events received" in result.stdout
     assert "faults    6 kill, 3 power loss" in result.stdout
-    assert "verdict   kept: no promise was broken" in result.stdout
+    assert "verdict   passed" in result.stdout
     assert result.stdout.endswith("repeat    tq verify --seed 1 --runs 3 --nodes 5\n")
     assert all(check in result.stdout for check in verify.CHECKS)
 
@@ -57,7 +57,7 @@ def test_broken(played: list[tuple[int, int]]) -> None:
     result = run(FakeClient(), "verify", "--seed", "12", "--runs", "9")
     assert played == [(12, 3), (13, 3)], "it ends at the first breach"
     assert result.exit_code == 1
-    assert "verdict   BROKEN in seed 13:" in result.stdout
+    assert "verdict   FAILED with seed 13:" in result.stdout
     assert "lost: 0192: accepted by c1 in index 7" in result.stdout
     assert "130 heal (n2)" in result.stdout
     assert result.stdout.endswith("repeat    tq verify --seed 13 --runs 1 --nodes 3\n")

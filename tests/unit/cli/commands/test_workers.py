@@ -15,18 +15,20 @@ LEAVING = WorkerInfo(ID, "w2", ("echo",), ("default",), 1, NOW - 9, NOW - 1, Tru
 
 
 def test_for_people() -> None:
-    result = run(FakeClient(workers=[BUSY, LEAVING]), "workers", terminal=True)
+    result = run(FakeClient(workers=[BUSY, LEAVING]), "workers", "--wide", terminal=True)
     assert [line.rstrip() for line in result.stdout.splitlines()] == [
-        "name             busy  queues        types                    heard  draining  stuck  cpu   memory  opened  version",
-        "build-7-4711-aa  2/4   default,work  compute,echo,fail,sleep  3s                      12 %  70 MiB  7m2s    0.1.0",
-        "w2               1     default       echo                     1s     yes           1                9s",
+        "name             busy  queues        types                    last seen  draining  stuck  cpu   memory  "
+        "connected  version",
+        "build-7-4711-aa  2/4   default,work  compute,echo,fail,sleep  3s                          12 %  70 MiB  "
+        "7m2s       0.1.0",
+        "w2               1     default       echo                     1s         yes           1                9s",
     ]
 
 
 def test_on_a_narrow_terminal() -> None:
-    result = run(FakeClient(workers=[BUSY]), "workers", terminal=True, size=(80, 24))
-    assert max(map(len, result.stdout.splitlines())) <= 80
-    assert "no room for" in result.stderr
+    result = run(FakeClient(workers=[BUSY]), "workers", terminal=True, size=(70, 24))
+    assert max(map(len, result.stdout.splitlines())) <= 70
+    assert "hidden columns" in result.stderr
 
 
 def test_in_a_pipe_and_for_programs() -> None:
@@ -42,11 +44,11 @@ def test_in_a_pipe_and_for_programs() -> None:
 
 def test_none() -> None:
     result = run(FakeClient(workers=[]), "workers", terminal=True)
-    assert (result.stdout, result.stderr) == ("", "no workers are connected: start one with tq worker MODULE\n")
+    assert (result.stdout, "`tq worker MODULE`" in result.stderr) == ("", True)
 
 
 def test_a_worker_is_asked_to_drain():
     client = FakeClient(drain_worker=["ab" * 16])
     result = run(client, "workers", "drain", "web-1")
-    assert (result.exit_code, result.stdout) == (0, "web-1 drains: it ends when the tasks that it runs have ended\n")
+    assert (result.exit_code, "web-1 is shutting down" in result.stdout) == (0, True)
     assert client.asked == [("drain_worker", ("web-1",), {})]

@@ -45,7 +45,7 @@ def test_its_queue_is_used(app: str) -> None:
     [
         (TYPE, '{"nam": "x"}', "--payload: declared_tasks.thumb() has no argument 'nam'; it has name"),
         (TYPE, "{}", "--payload: declared_tasks.thumb() is missing argument 'name'"),
-        ("thumb", "{}", "--type: declared_tasks has no task 'thumb'; did you mean declared_tasks.thumb?"),
+        ("thumb", "{}", "--type: declared_tasks has no task 'thumb'. Did you mean declared_tasks.thumb?"),
     ],
 )
 def test_what_it_cannot_take_is_refused_before_it_is_submitted(type: str, payload: str, says: str) -> None:

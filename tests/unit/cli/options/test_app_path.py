@@ -33,7 +33,7 @@ def test_the_name_of_the_file_will_do(typed: str, module: str) -> None:
 
 @pytest.mark.parametrize(
     ("typed", "says"),
-    [("gone.py", "there is no file gone.py"), ("src/tasks.py", "cd src"), ("../other.py", "another folder")],
+    [("gone.py", "gone.py does not exist"), ("src/tasks.py", "cd src"), ("../other.py", "cannot be imported")],
 )
 def test_a_file_that_no_import_finds_under_this_name(typed: str, says: str) -> None:
     """Its tasks would have other names than where they are submitted."""
@@ -47,5 +47,5 @@ def test_a_folder_that_was_removed_is_said(tmp_path: Path, monkeypatch: pytest.M
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    with pytest.raises(typer.BadParameter, match="was removed"):
+    with pytest.raises(typer.BadParameter, match="no longer exists"):
         name("tasks")

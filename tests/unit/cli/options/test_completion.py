@@ -85,8 +85,8 @@ def test_without_a_broker_nothing_is_offered_and_nothing_said(error: Exception) 
         ("email", ""),
         ("evening", ""),
         ("default", ""),
-        ("emial", "queue 'emial' has no tasks, no settings and no worker; did you mean 'email'?"),
-        ("nights", "queue 'nights' has no tasks, no settings and no worker"),
+        ("emial", "queue 'emial' has no tasks, settings or workers. Did you mean 'email'?"),
+        ("nights", "queue 'nights' has no tasks, settings or workers"),
     ],
 )
 def test_a_queue_that_nobody_has(queue: str, said: str) -> None:
@@ -100,15 +100,15 @@ def test_the_default_queue_is_never_in_doubt() -> None:
 @pytest.mark.parametrize(
     ("args", "said"),
     [
-        (["queues", "pause", "emial"], "it is paused anyway"),
-        (["queues", "set", "emial", "--max-length", "5"], "it is set anyway"),
-        (["queues", "resume", "emial"], "nothing was done"),
+        (["queues", "pause", "emial"], "paused it anyway"),
+        (["queues", "set", "emial", "--max-length", "5"], "saved the settings anyway"),
+        (["queues", "resume", "emial"], "nothing was changed"),
     ],
 )
 def test_a_slip_in_a_name_is_said_and_done_all_the_same(args: list[str], said: str) -> None:
     result = run(FakeClient(**KNOWN), *args)
     assert result.exit_code == 0
-    assert result.stderr == f"queue 'emial' has no tasks, no settings and no worker: {said}; did you mean 'email'?\n"
+    assert result.stderr == f"queue 'emial' has no tasks, settings or workers ({said}). Did you mean 'email'?\n"
     args[2] = "email"
     assert run(FakeClient(**KNOWN), *args).stderr == ""
 
@@ -135,6 +135,6 @@ def test_a_filter_that_finds_nothing_says_that_nobody_has_the_queue(args: list[s
         "purge_where": none,
         "dry_run": DryRun("purge", 0, False, ()),
     }
-    text = "queue 'emial' has no tasks, no settings and no worker; did you mean 'email'?\n"
+    text = "queue 'emial' has no tasks, settings or workers. Did you mean 'email'?\n"
     assert run(FakeClient(**nothing), *args, "--queue", "emial").stderr.endswith(text)
     assert text not in run(FakeClient(**nothing), *args, "--queue", "email").stderr

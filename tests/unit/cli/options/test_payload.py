@@ -32,17 +32,17 @@ def test_other_files_are_sent_to_the_byte(tmp_path: Path, data: bytes) -> None:
 @pytest.mark.parametrize(
     ("text", "type", "content_type", "says"),
     [
-        ("{name: x}", PYTHON, None, "is not JSON (Expecting property name"),
-        ("{name: x}", "echo", None, "is not JSON"),
-        ("hello", PYTHON, None, "is not JSON"),
-        ("[1]", PYTHON, None, "not an object with the arguments"),
-        ("{", "echo", "application/json", "is not JSON"),
-        ('{"n": NaN}', PYTHON, None, "is not JSON"),
+        ("{name: x}", PYTHON, None, "is not valid JSON (Expecting property name"),
+        ("{name: x}", "echo", None, "is not valid JSON"),
+        ("hello", PYTHON, None, "is not valid JSON"),
+        ("[1]", PYTHON, None, "not an object"),
+        ("{", "echo", "application/json", "is not valid JSON"),
+        ('{"n": NaN}', PYTHON, None, "cannot be parsed"),
         ("{name: x}", PYTHON, "text/plain", ""),
         ("hello", "echo", None, ""),
         ("", PYTHON, None, ""),
         (OBJECT, PYTHON, None, ""),
-        ("[" * 100_000, "echo", None, "is not JSON"),
+        pytest.param("[" * 100_000, "echo", None, "cannot be parsed", id="deeply nested"),
     ],
 )
 def test_a_payload_that_cannot_fit_is_told(text: str, type: str, content_type: str | None, says: str) -> None:
@@ -54,14 +54,12 @@ def test_a_payload_that_cannot_fit_is_told(text: str, type: str, content_type: s
 
 def test_an_empty_file_is_told(tmp_path: Path) -> None:
     (tmp_path / "empty.json").touch()
-    assert (
-        read(f"@{tmp_path}/empty.json", "echo", None).doubt == f"{tmp_path}/empty.json is empty, and so is the payload"
-    )
+    assert read(f"@{tmp_path}/empty.json", "echo", None).doubt.startswith(f"{tmp_path}/empty.json is empty")
 
 
 def test_a_file_of_another_code_page_is_told(tmp_path: Path) -> None:
     (tmp_path / "payload.json").write_bytes(OBJECT.encode("cp1252"))
-    assert "save it as UTF-8" in read(f"@{tmp_path}/payload.json", PYTHON, None).doubt
+    assert "not valid UTF-8" in read(f"@{tmp_path}/payload.json", PYTHON, None).doubt
 
 
 def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +69,7 @@ def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypa
     result = run(client, "submit", "-t", "echo", "-p", "payload.json")
     assert result.exit_code == 0
     assert client.asked[-1][1] == ("echo", b"payload.json")
-    assert "write --payload @payload.json" in result.stderr
+    assert "--payload @payload.json" in result.stderr
 
 
 def test_bytes_that_are_no_text_are_a_payload_and_no_name() -> None:
@@ -83,11 +81,11 @@ def test_bytes_that_are_no_text_are_a_payload_and_no_name() -> None:
     for args in (["list", "--type", typed], ["submit", "-t", "a", "--queue", typed], ["submit", "-t", "a", "--tag", typed], ["status", typed]):  # fmt: skip
         result = run(client, *args)
         assert result.exit_code == 2
-        assert r"'caf\xe9' is not UTF-8 text" in result.stderr
+        assert r"'caf\xe9' is not valid UTF-8" in result.stderr
     assert client.asked == []
 
 
 def test_quotes_of_a_word_processor_are_named() -> None:
     """They look right in the line."""
     found = read("{“name”: “x”}", "shop.mail", None)
-    assert "is not JSON: it has a typographic quote; type it again" in found.doubt
+    assert "typographic quote" in found.doubt

@@ -75,14 +75,14 @@ def test_every_says_how_often_and_means_watch() -> None:
 def test_a_terminal_is_drawn_anew() -> None:
     result, _paused = watched("queues", "--watch", terminal=True)
     assert result.stdout.count("\x1b[H\x1b[2J") == 3
-    assert result.stdout.count("every 1s, at 13:46:40 UTC; Ctrl-C ends\n") == 3
+    assert result.stdout.count("every 1s, at 13:46:40 UTC") == 3
 
 
 def test_a_terminal_gets_no_more_lines_than_it_has() -> None:
     many = Page([task() for _ in range(100)], None)
     result, _paused = watched("list", "--watch", answers=[many], looks=1, terminal=True, size=(160, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
-    assert "and 81 more that have no room here" in result.stderr
+    assert "81 more not shown" in result.stderr
     queues = [QueueInfo(f"q{number}", pending={"low": 1}) for number in range(60)]
     result, _paused = watched("queue-depth", "--watch", answers=[queues], looks=1, terminal=True, size=(100, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
@@ -92,14 +92,14 @@ def test_what_has_no_room_is_said_within_the_lines_too() -> None:
     many = Page([task() for _ in range(100)], None)
     result, _paused = watched("list", "--watch", answers=[many], looks=1, terminal=True, size=(40, 12))
     said = [line for text in result.stderr.splitlines() for line in wrapped(text, 40).splitlines()]
-    assert said[0] == "and 95 more that have no room here"
+    assert said[0].startswith("95 more not shown")
     assert len(said) > 2  # the columns that have no room take two lines or more
     assert len(result.stdout.splitlines()) + len(said) <= 12
     numbers = {f"n{number}": number for number in range(60)}
     result, _paused = watched("stats", "--watch", answers=[numbers], looks=1, terminal=True, size=(80, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
     assert "n0    0" in result.stdout
-    assert "and 41 more that have no room here" in result.stderr
+    assert "41 more not shown" in result.stderr
 
 
 @pytest.mark.parametrize("command", COMMANDS)
