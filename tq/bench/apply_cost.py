@@ -96,7 +96,7 @@ def main(arguments: list[str]) -> None:
         for name, store in found.items():
             figures = best(Bench(store, monotonic_s), tasks)
             shown = "  ".join(f"{kind} {figure:5.2f}" for kind, figure in figures.items())
-            print(f"{name:7} µs a task: {shown}  sum {sum(figures.values()):5.2f}")
+            print(f"{name:7} µs per task: {shown}  total {sum(figures.values()):5.2f}")
 
 
 if __name__ == "__main__":

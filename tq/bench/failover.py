@@ -47,7 +47,7 @@ def _caught_up(bed: Bed) -> None:
             if lag <= LAG_MAX and any(node["serving"] for node in nodes):
                 return
         time.sleep(0.05)
-    raise ProcessFailed(f"a node did not catch up in {CAUGHT_UP_SECONDS_MAX:g} s\n{_tails(bed.brokers)}")
+    raise ProcessFailed(f"a node did not catch up within {CAUGHT_UP_SECONDS_MAX:g} s\n{_tails(bed.brokers)}")
 
 
 def _tails(brokers: list[Broker]) -> str:

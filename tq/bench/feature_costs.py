@@ -62,16 +62,16 @@ def _groups(client: Client, count: int) -> None:
 
 
 FEATURES: Final[dict[str, Submit]] = {
-    "nothing of this": _with(lambda _n, _who: {}),
+    "No features (baseline)": _with(lambda _n, _who: {}),
     "`concurrency_key`": _with(lambda _n, who: {"concurrency_key": who, "concurrency": 10}),
     "`rate_key`": _with(lambda _n, who: {"rate_key": who, "rate": "1000/s"}),
     "`order_key`": _with(lambda _n, who: {"order_key": who}),
     "`fair_key`": _with(lambda _n, who: {"fair_key": who}),
     "`unique`": _with(lambda n, _who: {"unique": f"job-{n}"}),
-    "`unique=Debounce(…)`, most are replaced": _with(lambda _n, who: {"unique": Debounce(who, 0.2)}),
+    "`unique=Debounce(…)`, with most tasks replaced": _with(lambda _n, who: {"unique": Debounce(who, 0.2)}),
     "`delay`": _with(lambda _n, _who: {"delay": 0.1}),
     f"`depends_on`, in chains of {CHAIN}": _chains,
-    f"a group of {BATCH}": _groups,
+    f"Groups of {BATCH}": _groups,
 }
 
 
@@ -83,7 +83,7 @@ def costs(count: int) -> Iterator[tuple[str, float]]:
             yield what, min([_cost_us(bed, submit, count) for _ in range(ROUNDS)])
     with Bed() as bed:
         bed.start_workers(1, SLOTS)
-        yield f"a schedule that submits it, one of {SCHEDULES} each second", _cost_of_schedules_us(bed)
+        yield f"Periodic tasks ({SCHEDULES} schedules, each running every second)", _cost_of_schedules_us(bed)
 
 
 def _cost_us(bed: Bed, submit: Submit, count: int) -> float:
@@ -111,5 +111,5 @@ def _wait(is_over: Callable[[], bool]) -> None:
     end_s = time.monotonic() + OVER_SECONDS_MAX
     while not is_over():
         if time.monotonic() > end_s:
-            raise ProcessFailed(f"the tasks had not ended within {OVER_SECONDS_MAX:g} s")
+            raise ProcessFailed(f"the tasks did not finish within {OVER_SECONDS_MAX:g} s")
         time.sleep(LOOK_SECONDS)

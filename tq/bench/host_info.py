@@ -43,9 +43,9 @@ class Facts:
         versions = " · ".join(f"{name} {version}" for name, version in self.libraries.items())
         return [
             f"{self.cores} cores ({self.processor}), {self.memory_gb:.1f} GB, Linux {self.kernel}",
-            f"busy with other work before: {self.busy_before:.0f} % of the cores"
+            f"CPU used by other processes before the run: {self.busy_before:.0f} %"
             + (" · run at real-time priority" if self.is_realtime else ""),
-            f"Python {self.python}, {self.python_step_ns:.0f} ns a step · {versions}",
+            f"Python {self.python}, {self.python_step_ns:.0f} ns per calibration loop · {versions}",
             f"write and fdatasync of 4 KiB: p50 {self.sync.p50_ms:.2f} ms, p99 {self.sync.p99_ms:.2f} ms",
         ]
 

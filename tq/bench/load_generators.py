@@ -62,9 +62,11 @@ class Plan:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tq.bench.load_generators")
     parser.add_argument("kind", choices=KINDS)
-    parser.add_argument("--address", required=True, help="of brokers; singles take the first")
+    parser.add_argument(
+        "--address", required=True, help="comma-separated broker addresses; the singles load uses the first"
+    )
     parser.add_argument("--type", default="bench.noop")
-    parser.add_argument("--gate", type=Path, required=True, help="a file that will hold the moment of the start")
+    parser.add_argument("--gate", type=Path, required=True, help="file to wait for, which contains the start time")
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--batch", type=int, default=1)
     parser.add_argument("--connections", type=int, default=64)
@@ -246,7 +248,7 @@ def singles(plan: Plan) -> tuple[int, list[float]]:
 def _check_created(frame: bytes) -> None:
     body = cbor.loads(frame[1:])
     if frame[0] != messages.SubmitReply.TYPE or body[2] != [0]:
-        raise ConnectionError(f"a submission was not created: {frame[0]:#x} {body!r}")
+        raise ConnectionError(f"the task was not created. The broker responded with {frame[0]:#x} {body!r}")
 
 
 def raw_specs(plan: Plan) -> Iterator[bytes]:

@@ -76,7 +76,7 @@ class Process:
         return None if self._process is None else self._process.poll()
 
     def start(self) -> None:
-        assert not self.alive, f"{self.name} runs already"
+        assert not self.alive, f"{self.name} is already running"
         with self.log.open("ab") as log, signals_held():
             self._process = subprocess.Popen(
                 self.argv,
@@ -114,7 +114,9 @@ class Process:
         try:
             return self._process.wait(timeout)
         except subprocess.TimeoutExpired:
-            raise ProcessFailed(f"{self.name} (pid {self.pid}) did not end in {timeout:g} s\n{self.tail()}") from None
+            raise ProcessFailed(
+                f"{self.name} (pid {self.pid}) did not exit within {timeout:g} s\n{self.tail()}"
+            ) from None
 
     def stop(self, timeout: float = END_SECONDS_MAX) -> int:
         """SIGTERM and wait; the exit code."""
@@ -177,9 +179,9 @@ class Broker(Process):
         end = time.perf_counter() + timeout
         while not self.ready():
             if not self.alive:
-                raise ProcessFailed(f"{self.name} ended with {self.exit_code} before it was ready\n{self.tail()}")
+                raise ProcessFailed(f"{self.name} exited with code {self.exit_code} before it was ready\n{self.tail()}")
             if time.perf_counter() > end:
-                raise ProcessFailed(f"{self.name} was not ready in {timeout:g} s\n{self.tail()}")
+                raise ProcessFailed(f"{self.name} was not ready within {timeout:g} s\n{self.tail()}")
             pause_while_alive(self)
 
     def ready(self) -> bool:

@@ -17,16 +17,16 @@ BEGIN_NODES = "<!-- bench of {nodes} nodes: begin (written by make bench NODES={
 END_NODES = "<!-- bench of {nodes} nodes: end -->"
 BEGIN_OWN = "<!-- bench {scenario}: begin (written by tq bench {scenario} --output) -->"
 END_OWN = "<!-- bench {scenario}: end -->"
-HEADER = ("", "what", "measured", "budget", "", "others", "note")
+HEADER = ("scenario", "measurement", "result", "target", "verdict", "other CPU", "note")
 
 
 def row(line: Line) -> tuple[str, ...]:
-    mark = {True: "kept", False: "MISSED", None: ""}[line.kept]
+    mark = {True: "met", False: "MISSED", None: ""}[line.kept]
     sign = "≥" if line.better == "higher" else "≤"
     budget = "" if line.budget is None else f"{sign} {shown(line.budget)} {line.unit}".rstrip()
     value = "–" if line.value is None else f"{shown(line.value)} {line.unit}".rstrip()
     if line.without is not None:
-        value += f", without {shown(line.without)}"
+        value += f" (baseline {shown(line.without)})"
     others = "" if line.others is None or line.value is None else f"{line.others:.0f} %"
     return (line.scenario, line.what, value, budget, mark, others, line.note)
 
@@ -44,7 +44,7 @@ def as_text(facts: Facts, lines: Sequence[Line]) -> str:
 
 def as_markdown(facts: Facts, lines: Sequence[Line]) -> str:
     """The headline figures, for a page; budgets and the state of the machine are for who works on tq."""
-    head = ["| | |", "|---|---|"]
+    head = ["| Measurement | Result |", "|---|---|"]
     body = [f"| {line.what} | {row(line)[2]} |" for line in lines if line.is_headline and line.value is not None]
     return "\n".join([*head, *body, "", *facts.lines()[::2]])
 

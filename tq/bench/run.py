@@ -36,12 +36,13 @@ def main(arguments: list[str]) -> int:
     names = options.scenarios or [name for name in SCENARIOS if options.nodes == 1 or name not in ONE_NODE_ONLY]
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
-        print(f"tq bench: no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}", file=sys.stderr)
+        print(f"tq bench: unknown scenario {', '.join(unknown)}. Choose from {', '.join(SCENARIOS)}", file=sys.stderr)
         return 2
     tables = {name if name in OWN_TABLE else "" for name in names}
     if options.output is not None and not all(report.has_markers(options.output, options.nodes, own) for own in tables):
         print(
-            f"tq bench: {options.output} lacks the markers between which the figures of {options.nodes} node(s) go",
+            f"tq bench: cannot write to {options.output}: it does not exist, or lacks the begin and end markers of "
+            f"the results table for --nodes {options.nodes}. See docs/performance.md for an example",
             file=sys.stderr,
         )
         return 2
@@ -57,7 +58,7 @@ def main(arguments: list[str]) -> int:
         print(f"tq bench: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
-        print("tq bench: interrupted; what was measured until then is above", file=sys.stderr)
+        print("tq bench: interrupted. The results so far are listed above", file=sys.stderr)
         return 130
     print(report.as_json(machine, lines) if options.json else report.as_text(machine, lines))
     if options.output is not None:
@@ -136,13 +137,13 @@ def _parser() -> argparse.ArgumentParser:
 def _seconds(text: str) -> float:
     seconds = float(text)
     if not 0.1 <= seconds <= 3_600:
-        raise argparse.ArgumentTypeError("from 0.1 to 3600")
+        raise argparse.ArgumentTypeError(f"{text!r} must be from 0.1 to 3600")
     return seconds
 
 
 def _rounds(text: str) -> int:
     if not 1 <= int(text) <= 100:
-        raise argparse.ArgumentTypeError("from 1 to 100")
+        raise argparse.ArgumentTypeError(f"{text!r} must be from 1 to 100")
     return int(text)
 
 

@@ -94,7 +94,7 @@ def s1(scale: Scale) -> Iterator[Line]:
         (read,) = bed.load("reads", scale.seconds / 2)
     yield Line(
         "S1",
-        "one client, one task a call",
+        "Single submissions, 1 client",
         load.tasks / load.seconds,
         "/s",
         scale.budget(2_000, 900),
@@ -105,13 +105,15 @@ def s1(scale: Scale) -> Iterator[Line]:
     yield Line("S1", "p50", load.p50_ms, "ms", scale.budget(0.5, 1.1), "lower")
     yield Line("S1", "p99", load.p99_ms, "ms", scale.budget(2, 4), "lower")
     yield Line(
-        "S1", "one client, one read a call", read.tasks / read.seconds, "/s", None, "higher",
+        "S1", "Single reads, 1 client", read.tasks / read.seconds, "/s", None, "higher",
         f"p50 {read.p50_ms:.2f} ms, p99 {read.p99_ms:.2f}", is_headline=True,
     )  # fmt: skip
     with Bed(scale.nodes) as bed:
         (load,) = bed.load("app-one", scale.seconds)
     note = f"p50 {load.p50_ms:.2f} ms, p99 {load.p99_ms:.2f}"
-    yield Line("S1", "the same through @app.task, JSON", load.tasks / load.seconds, "/s", None, "higher", note)
+    yield Line(
+        "S1", "Single submissions, 1 client, @app.task with JSON", load.tasks / load.seconds, "/s", None, "higher", note
+    )
 
 
 def s1c(scale: Scale) -> Iterator[Line]:
@@ -121,7 +123,7 @@ def s1c(scale: Scale) -> Iterator[Line]:
         syncs = bed.syncs()
     yield Line(
         "S1c",
-        "64 connections, one task a call",
+        "Single submissions, 64 connections",
         load.tasks / load.seconds,
         "/s",
         scale.budget(20_000, 10_000),
@@ -137,8 +139,8 @@ def s2(scale: Scale) -> Iterator[Line]:
     for processes, budget in ((1, scale.budget(100_000, 60_000)), (4, scale.budget(150_000, 80_000))):
         with Bed(scale.nodes) as bed:
             loads = bed.load("many", scale.seconds, processes, batch=500)
-        note = f"p99 of a call {max(load.p99_ms for load in loads):.1f} ms"
-        what = f"submit_many of 500, {processes} {'process' if processes == 1 else 'processes'}"
+        note = f"p99 per call {max(load.p99_ms for load in loads):.1f} ms"
+        what = f"Batches of 500, {processes} {'process' if processes == 1 else 'processes'}"
         yield Line("S2", what, rate(loads), "/s", budget, "higher", note, is_headline=True)
 
 
@@ -154,7 +156,15 @@ def s3(scale: Scale) -> Iterator[Line]:
             worker.resume()
         seconds = bed.wait_completed(scale.drain, DRAIN_SECONDS_MAX) - begun
     note = f"{scale.drain / seconds:,.0f}/s"
-    yield Line("S3", f"drain {scale.drain:,} with two workers", seconds, "s", scale.budget(0.4, 0.7), "lower", note)
+    yield Line(
+        "S3",
+        f"Time for two workers to process {scale.drain:,} tasks",
+        seconds,
+        "s",
+        scale.budget(0.4, 0.7),
+        "lower",
+        note,
+    )
 
 
 def s4_s8(scale: Scale) -> Iterator[Line]:
@@ -173,14 +183,14 @@ def s4_s8(scale: Scale) -> Iterator[Line]:
                 starts.append(float(info.result or b"") - begun)
     whole, start = spread(times), spread(starts)
     yield Line(
-        "S4", "submit a 1-ms task, wait for its result: p50", whole.p50_ms, "ms", scale.budget(3, 3.5), "lower",
+        "S4", "Latency from submission to result, 1 ms task, p50", whole.p50_ms, "ms", scale.budget(3, 3.5), "lower",
         is_headline=True,
     )  # fmt: skip
     yield Line("S4", "p99", whole.p99_ms, "ms", 6, "lower")
-    note = f"p50 {start.p50_ms:.2f} ms; from before the submit, so its sync is in it"
+    note = f"p50 {start.p50_ms:.2f} ms; includes the submission's disk sync"
     yield Line(
         "S8",
-        "submitted to handler started, worker waiting: p99",
+        "Latency from submission to start, idle worker, p99",
         start.p99_ms,
         "ms",
         scale.budget(5, 10),
@@ -232,30 +242,38 @@ def s5(scale: Scale) -> Iterator[Line]:
         run = work(bed, scale, NOOP)
         syncs = bed.syncs()
     yield Line(
-        "S5", "submit in hundreds and process, async handler", run.per_second, "tasks/s", scale.budget(20_000, 12_000),
+        "S5", "End-to-end throughput, async handler", run.per_second, "tasks/s", scale.budget(20_000, 12_000),
         "higher", syncs, is_headline=True,
     )  # fmt: skip
-    yield Line("S5", "p99 of a submit", run.submit.p99_ms, "ms", scale.budget(10, 20), "lower")
-    yield Line("S5", "broker's processor time a task", run.broker_us, "µs", 35, "lower", "apply 20 and the rest 15")
-    note = f"in S5; submitting costs {run.submit_us:.0f} µs a task"
-    yield Line("worker", "processor time a task, async handler", run.worker_us, "µs", 60, "lower", note)
+    yield Line("S5", "Submission latency, p99", run.submit.p99_ms, "ms", scale.budget(10, 20), "lower")
     yield Line(
-        "worker", "resident memory at rest", at_rest_mb[1], "MB", 60, "lower", f"anonymous {at_rest_mb[0]:.0f} MB"
+        "S5",
+        "Broker CPU time per task",
+        run.broker_us,
+        "µs",
+        35,
+        "lower",
+        "target: 20 for the state machine, 15 for the rest",
+    )
+    note = f"in S5; submitting costs {run.submit_us:.0f} µs per task"
+    yield Line("worker", "Worker CPU time per task, async handler", run.worker_us, "µs", 60, "lower", note)
+    yield Line(
+        "worker", "Idle worker memory (resident)", at_rest_mb[1], "MB", 60, "lower", f"anonymous {at_rest_mb[0]:.0f} MB"
     )
     with Bed(scale.nodes) as bed:
         bed.start_workers(WORKERS, SLOTS)
         run = work(bed, scale, NOOP_THREAD)
-    note = f"worker {run.worker_us:.0f} µs a task; p99 of a submit {run.submit.p99_ms:.1f} ms"
-    yield Line("S5", "the same, thread handler", run.per_second, "tasks/s", None, "higher", note)
+    note = f"worker {run.worker_us:.0f} µs per task; submission p99 {run.submit.p99_ms:.1f} ms"
+    yield Line("S5", "End-to-end throughput, thread handler", run.per_second, "tasks/s", None, "higher", note)
     with Bed(scale.nodes) as bed:
         bed.start_workers(WORKERS, SLOTS, APP_TASKS)
         run = work(bed, scale, call.name, kind="app-feed")
     note = (
-        f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f}, submit {run.submit_us:.0f} µs a task; "
-        f"p99 of a submit {run.submit.p99_ms:.1f} ms"
+        f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f}, submit {run.submit_us:.0f} µs per task; "
+        f"submission p99 {run.submit.p99_ms:.1f} ms"
     )
     yield Line(
-        "S5", "the same through @app.task, JSON, async handler", run.per_second, "tasks/s", scale.budget(20_000, 12_000),
+        "S5", "End-to-end throughput, async @app.task with JSON", run.per_second, "tasks/s", scale.budget(20_000, 12_000),
         "higher", note, is_headline=True,
     )  # fmt: skip
     for kind, name in (("async", NOOP), ("thread", NOOP_THREAD)):
@@ -263,8 +281,8 @@ def s5(scale: Scale) -> Iterator[Line]:
             bed.start_workers(1, limits.WORKER_CONCURRENCY_DEFAULT)
             run = work(bed, scale, name)
         yield Line(
-            "S5", f"one worker with its defaults, {kind} handler", run.per_second, "tasks/s", scale.budget(15_000, 8_000),
-            "higher", f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f} µs a task", is_headline=True,
+            "S5", f"One worker with default settings, {kind} handler", run.per_second, "tasks/s", scale.budget(15_000, 8_000),
+            "higher", f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f} µs per task", is_headline=True,
         )  # fmt: skip
 
 
@@ -278,10 +296,10 @@ def s6(scale: Scale) -> Iterator[Line]:
             held = count
             time.sleep(SETTLE_SECONDS)  # the last checkpoint
             anonymous, resident = host_info.memory_mb(bed.broker.pid)
-            note = f"resident {resident:.0f} MB, with the store's mapped pages"
+            note = f"resident {resident:.0f} MB, including the store's mapped pages"
             yield Line(
                 "S6",
-                f"broker's anonymous memory, {count:,} pending",
+                f"Broker memory (anonymous), {count:,} pending tasks",
                 anonymous,
                 "MB",
                 scale.budget(*budgets.get(count, (None, None))),
@@ -293,9 +311,9 @@ def s6(scale: Scale) -> Iterator[Line]:
 
 def s7(scale: Scale) -> Iterator[Line]:
     """Kill the leader under the load of S5 again and again: how long until another one accepts a task."""
-    what = "leader killed: time to the next accepted task"
+    what = "Failover time after killing the leader"
     if scale.nodes == 1:
-        yield Line("S7", what, None, "ms", None, "lower", "needs several nodes: tq bench --nodes 3 S7")
+        yield Line("S7", what, None, "ms", None, "lower", "requires a cluster: run `tq bench --nodes 3 S7`")
         return
     for profile, median, worst in (("default", 1_000, 2_000), ("fast", 300, 600)):
         times = sorted(failover.pauses_ms(scale.nodes, profile, scale.kills))
@@ -304,7 +322,7 @@ def s7(scale: Scale) -> Iterator[Line]:
             "S7", f"{what}, profile {profile}, median of {len(times)}", statistics.median(times), "ms",
             scale.budget(None, median), "lower", note, is_headline=True,
         )  # fmt: skip
-        yield Line("S7", "worst", times[-1], "ms", scale.budget(None, worst), "lower")
+        yield Line("S7", "Maximum", times[-1], "ms", scale.budget(None, worst), "lower")
 
 
 def s9(scale: Scale) -> Iterator[Line]:
@@ -321,14 +339,20 @@ def s9(scale: Scale) -> Iterator[Line]:
         bulk_rate = rate(bed.finish(bulk, scale.seconds))
         bed.start_workers(WORKERS, SLOTS)
         behind = work(bed, scale, NOOP)
-    note = f"{behind.per_second:,.0f}/s beside {alone.per_second:,.0f}/s; broker {behind.broker_us:.0f} µs a task"
+    note = f"{behind.per_second:,.0f}/s, baseline {alone.per_second:,.0f}/s; broker {behind.broker_us:.0f} µs per task"
     yield Line(
-        "S9", f"S5 with {scale.behind:,} waiting behind: share of S5", behind.per_second / alone.per_second, "",
+        "S9", f"Throughput with a backlog of {scale.behind:,} tasks, relative to S5", behind.per_second / alone.per_second, "",
         0.8, "higher", note,
     )  # fmt: skip
-    note = f"{single.tasks / single.seconds:,.0f}/s beside {bulk_rate:,.0f}/s in bulk"
+    note = f"{single.tasks / single.seconds:,.0f}/s, alongside {bulk_rate:,.0f}/s in batches"
     yield Line(
-        "S9", "64 connections beside two bulk clients: p99", single.p99_ms, "ms", scale.budget(20, 30), "lower", note
+        "S9",
+        "Single submissions alongside two batch clients, p99",
+        single.p99_ms,
+        "ms",
+        scale.budget(20, 30),
+        "lower",
+        note,
     )
 
 
@@ -340,7 +364,7 @@ def apply_cost(scale: Scale) -> Iterator[Line]:
         )
     note = " · ".join(f"{kind} {figure:.1f}" for kind, figure in figures.items())
     total = sum(figure for kind, figure in figures.items() if kind != "session")
-    yield Line("apply", "submit, claim and report of a task", total, "µs", 20, "lower", note)
+    yield Line("apply", "State machine time per task (submit, claim and report)", total, "µs", 20, "lower", note)
 
 
 def features_cost(scale: Scale) -> Iterator[Line]:
@@ -360,16 +384,16 @@ def idle(scale: Scale) -> Iterator[Line]:
             used, begun = cpu([bed.broker.pid]), time.monotonic()
             time.sleep(scale.idle_seconds)
             share = (cpu([bed.broker.pid])[0] - used[0]) / (time.monotonic() - begun) * 100
-        what = "broker doing nothing, share of a core" + (", a worker waits" if workers else "")
+        what = "Idle broker CPU, share of one core" + (", with an idle worker" if workers else "")
         yield Line("idle", what, share, "%", budget, "lower", is_headline=not workers)
 
 
 def tls(scale: Scale) -> Iterator[Line]:
     """What keys and TLS cost: each load first without and then with them, on two
     clusters that are at rest otherwise."""
-    about = "over TLS with a key"
+    about = "TLS and API key"
     if not can_make_certificates():
-        yield Line("tls", about, None, "/s", None, "higher", "needs certificates: pip install cryptography")
+        yield Line("tls", about, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`")
         return
     seconds = min(scale.seconds, PAIR_SECONDS_MAX)
     short = attrs.evolve(scale, work_seconds=min(scale.work_seconds, PAIR_SECONDS_MAX))
@@ -380,15 +404,15 @@ def tls(scale: Scale) -> Iterator[Line]:
     ):
         beds = (plain, guarded)
         pairs = {
-            "one client, one task a call": [submitted(bed, "one", seconds) for bed in beds],
-            "submit_many of 500, 1 process": [submitted(bed, "many", seconds, batch=500) for bed in beds],
+            "Single submissions, 1 client": [submitted(bed, "one", seconds) for bed in beds],
+            "Batches of 500, 1 process": [submitted(bed, "many", seconds, batch=500) for bed in beds],
         }
         for bed in beds:
             bed.start_workers(WORKERS, SLOTS)
         runs = [work(bed, short, NOOP) for bed in beds]
-        pairs["submit in hundreds and process, async handler"] = [(run.per_second, run.broker_us) for run in runs]
+        pairs["End-to-end throughput, async handler"] = [(run.per_second, run.broker_us) for run in runs]
     for what, ((without, without_us), (per_second, broker_us)) in pairs.items():
-        note = f"broker {broker_us:.0f} µs a task, without {without_us:.0f}"
+        note = f"broker {broker_us:.0f} µs per task, baseline {without_us:.0f}"
         yield Line(
             "tls", f"{about}: {what}", per_second, "/s", None, "higher", note, is_headline=True, without=without
         )  # fmt: skip
@@ -397,9 +421,11 @@ def tls(scale: Scale) -> Iterator[Line]:
 def strangers(scale: Scale) -> Iterator[Line]:
     """A client with a key over TLS beside connections that lead to nothing: to its broker, and by turns to a decoy, for
     those who make them need the same processors."""
-    about = "submit_many of 100 beside"
+    about = "Batches of 100 during a connection flood"
     if not can_make_certificates():
-        yield Line("strangers", about, None, "/s", None, "higher", "needs certificates: pip install cryptography")
+        yield Line(
+            "strangers", about, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
+        )
         return
     count = int(STRANGERS_PER_SECOND * scale.seconds)
     with (
@@ -417,8 +443,8 @@ def strangers(scale: Scale) -> Iterator[Line]:
             )
             taken = per_second * (us - without_us) / 1e4
             yield Line(
-                "strangers", f"{about} {count:,} connections: {kind}", per_second, "/s", None, "higher",
-                f"broker {us:.1f} µs a task, without {without_us:.1f}: {taken:.0f} % of a core for them", without=without,
+                "strangers", f"{about} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
+                f"broker {us:.1f} µs per task, baseline {without_us:.1f}; the flood uses {taken:.0f} % of a core", without=without,
             )  # fmt: skip
 
 
@@ -449,13 +475,13 @@ def browsers(scale: Scale) -> Iterator[Line]:
             rates[turn % 2].append(work(bed, short, NOOP).per_second)
             if turn % 2:
                 if people.wait(seconds + OVERTIME_SECONDS):
-                    raise ProcessFailed(f"the page failed\n{people.tail()}\n{page.tail()}")
+                    raise ProcessFailed(f"the web UI load generator failed\n{people.tail()}\n{page.tail()}")
                 said = people.tail(1).partition("| ")[2]
         elections = bed.client.stats()["raft"]["term"] - term
     without, beside = map(statistics.mean, rates)
     yield Line(
-        "browsers", f"what {BROWSERS} people who look at the page cost S5", 100 * (1 - beside / without), "%", 3, "lower",
-        f"{beside:,.0f} tasks/s, without {without:,.0f}; {elections} elections; {said}",
+        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - beside / without), "%", 3, "lower",
+        f"{beside:,.0f} tasks/s, baseline {without:,.0f}; {elections} elections; {said}",
     )  # fmt: skip
 
 
@@ -468,7 +494,7 @@ def _beside(bed: Bed, seconds: float, kind: str, count: int, address: str) -> tu
     crowd.start()
     found = submitted(bed, "many", seconds, loads=loads)
     if crowd.wait(seconds + CROWD_SECONDS_MAX):
-        raise ProcessFailed(f"the strangers failed\n{crowd.tail()}")
+        raise ProcessFailed(f"the connection flood generator failed\n{crowd.tail()}")
     return found
 
 

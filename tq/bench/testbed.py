@@ -78,7 +78,7 @@ class Bed:
                 if broker.alive and broker.leads():
                     return broker
             time.sleep(POLL_SECONDS)
-        raise ProcessFailed(f"no node led within {READY_SECONDS_MAX:g} s\n{self.brokers[0].tail()}")
+        raise ProcessFailed(f"no leader was elected within {READY_SECONDS_MAX:g} s\n{self.brokers[0].tail()}")
 
     @property
     def addresses(self) -> str:
@@ -114,9 +114,11 @@ class Bed:
         for process in processes:
             while not process.tail(1).endswith(READY):
                 if not process.alive:
-                    raise ProcessFailed(f"{process.name} ended with {process.exit_code}\n{process.tail()}")
+                    raise ProcessFailed(f"{process.name} exited with code {process.exit_code}\n{process.tail()}")
                 if time.monotonic() > end:
-                    raise ProcessFailed(f"{process.name} was not ready in {READY_SECONDS_MAX:g} s\n{process.tail()}")
+                    raise ProcessFailed(
+                        f"{process.name} was not ready within {READY_SECONDS_MAX:g} s\n{process.tail()}"
+                    )
                 time.sleep(POLL_SECONDS)
         start = time.monotonic() + LEAD_SECONDS
         for process in processes:
@@ -168,9 +170,9 @@ class Bed:
         while len(self.client.workers()) < len(self.workers):
             for worker in self.workers:
                 if not worker.alive:
-                    raise ProcessFailed(f"{worker.name} ended with {worker.exit_code}\n{worker.tail()}")
+                    raise ProcessFailed(f"{worker.name} exited with code {worker.exit_code}\n{worker.tail()}")
             if time.monotonic() > end:
-                raise ProcessFailed(f"the workers were not ready in {WORKERS_READY_SECONDS_MAX:g} s")
+                raise ProcessFailed(f"the workers were not ready within {WORKERS_READY_SECONDS_MAX:g} s")
             time.sleep(POLL_SECONDS)
 
     # ---- what is there -----------------------------------------------------------------------------
@@ -189,11 +191,11 @@ class Bed:
         end = time.monotonic() + seconds_max
         while (completed := self.counts()["completed"]) < count:
             if time.monotonic() > end:
-                raise ProcessFailed(f"{completed} of {count} tasks were completed in {seconds_max:g} s")
+                raise ProcessFailed(f"only {completed} of {count} tasks completed within {seconds_max:g} s")
             time.sleep(POLL_SECONDS)
         return time.monotonic()
 
     def syncs(self) -> str:
         """How long the broker's last syncs took, in words."""
         raft = self.client.stats()["raft"]
-        return f"a sync took {raft['sync_p50_ms']:.2f} ms, p99 {raft['sync_p99_ms']:.2f} ({raft['sync_mode']})"
+        return f"disk sync p50 {raft['sync_p50_ms']:.2f} ms, p99 {raft['sync_p99_ms']:.2f} ms ({raft['sync_mode']})"

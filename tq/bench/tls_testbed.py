@@ -50,4 +50,4 @@ class GuardedBed(Bed):
 def _certs(*arguments: str) -> None:
     done = subprocess.run([*TQ, "certs", *arguments], capture_output=True, text=True, timeout=CERTS_SECONDS_MAX)
     if done.returncode != 0:
-        raise ProcessFailed(f"tq certs {arguments[0]} ended with {done.returncode}\n{done.stderr}")
+        raise ProcessFailed(f"`tq certs {arguments[0]}` exited with code {done.returncode}\n{done.stderr}")

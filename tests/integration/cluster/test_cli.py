@@ -101,7 +101,7 @@ def test_submit_twice_under_one_id(run: Any) -> None:
     key = str(uuid.uuid4())
     first = run("submit", "-t", "nobody", "--id", key)
     assert (first.returncode, first.stdout) == (0, f"{key}\n")
-    assert first.stderr == "no worker takes nobody from queue default now, so it waits\n"
+    assert "no connected worker takes nobody from queue default" in first.stderr
     again = run("submit", "-t", "nobody", "--id", key, "-o", "json")
     assert (again.returncode, json.loads(again.stdout)["outcome"]) == (0, "duplicate")
     other = run("submit", "-t", "nobody", "--id", key, "-p", "other")
@@ -232,14 +232,14 @@ def test_explain_in_every_state(shared_broker: Broker, worker: Process, client: 
         running: ("running on w1", f"tq cancel {running}"),
         cancelled: ("cancelled", "tq retry"),
         client.submit("nobody", queue=queue).id: ("no connected worker", f"tq worker MODULE --queues {queue}"),
-        client.submit("echo", queue=queue, delay=600).id: ("delayed", "runs by itself"),
+        client.submit("echo", queue=queue, delay=600).id: ("delayed", "starts automatically"),
         client.submit("send", queue=f"{queue}-paused").id: ("the provider is down", f"tq queues resume {queue}-paused"),
         client.submit("fail", b"no luck", retry=later).id: ("will be retried", "attempt 1 failed on w1"),
         client.submit("fail", b"no luck", retry=again).id: ("its only attempt failed", "Failed: no luck"),
-        client.submit("fail", b"fatal: never").id: ("no retry can help", "before the error above is fixed"),
-        client.submit("echo").id: ("completed by w1", "shows its result"),
-        client.submit("nobody", queue=queue, expires_in=0.2).id: ("expired", "runs it after all"),
-        client.submit("nobody", queue=queue, deadline=0.2).id: ("dead: its deadline", "starts the deadline again"),
+        client.submit("fail", b"fatal: never").id: ("no retry can help", "is permanent"),
+        client.submit("echo").id: ("completed by w1", "`tq status "),
+        client.submit("nobody", queue=queue, expires_in=0.2).id: ("expired", "`tq retry "),
+        client.submit("nobody", queue=queue, deadline=0.2).id: ("dead: its deadline", "restarts the deadline"),
     }
     live = {"pending", "running", "scheduled"}
     rest = [id for id in wanted if id != running]
@@ -268,7 +268,7 @@ def test_explain_while_a_cancel_waits_for_its_handler(ground: Ground) -> None:
         assert client.cancel(id, grace=30) == "cancelling"
         said = explained(broker.address, id)
     assert "cancellation was requested" in said
-    assert "after its grace the task is cancelled" in said
+    assert "forcibly cancelled" in said
 
 
 def test_events_go_on_when_a_broker_is_back(ground: Ground) -> None:

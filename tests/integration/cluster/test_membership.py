@@ -67,7 +67,7 @@ def test_three_become_five_and_three_others_under_load(ground: Ground) -> None:
     start_all(nodes)
     load = Load([node.address for node in [*nodes, *new]])
     try:
-        assert "n4 and n5 vote; 2 nodes may fail" in add(new, nodes[0])
+        assert "n4 and n5 are voters. The cluster tolerates 2" in add(new, nodes[0])
         eventually("all are there", lambda: status(nodes[2])["may_lose"] == 2, nodes[2])
         assert "n1 and n2 are no longer members: stop their brokers" in run("remove", nodes[:2], new[0])
         for gone in nodes[:2]:
@@ -75,7 +75,7 @@ def test_three_become_five_and_three_others_under_load(ground: Ground) -> None:
     finally:
         accepted = load.stop()
     assert voters(new[1]) == ["n3", "n4", "n5"]
-    assert "n1 follows without a vote, as a spare" in add(nodes[:1], nodes[2])
+    assert "n1 is a non-voting follower, on standby" in add(nodes[:1], nodes[2])
     assert (nodes[0].data / "lost-1" / "store").is_dir()
     nodes[2].kill()
     with Client([node.address for node in new]) as client:
@@ -95,7 +95,7 @@ def test_a_client_and_a_worker_outlive_all_nodes_that_they_were_given(ground: Gr
     with Client([node.address for node in nodes]) as client:
         assert client.wait(client.submit("echo", b"first").id, 30).result == b"first"
         add(new[:2], nodes[0])  # of three that come at once, any may be the spare
-        assert "n6 follows without a vote, as a spare" in add(new[2:], nodes[0])
+        assert "n6 is a non-voting follower, on standby" in add(new[2:], nodes[0])
         for gone in nodes:
             run("remove", [gone], new[0])
             gone.kill()
@@ -128,7 +128,7 @@ def test_one_becomes_three_after_one_restart(ground: Ground) -> None:
     worker.start()
     with Client(first.address) as early:
         assert early.wait(early.submit("echo", b"x").id, 30).result == b"x"
-        assert "n2 and n3 vote; 1 node may fail" in add(new, first)
+        assert "n2 and n3 are voters. The cluster tolerates 1" in add(new, first)
         assert early.wait(early.submit("echo", b"y").id, 30).result == b"y"
         worker.pause()  # so that it finds the image before the others
         first.kill()

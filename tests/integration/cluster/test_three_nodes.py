@@ -240,7 +240,7 @@ def test_a_node_that_waits_for_the_others_says_so_at_once(ground: Ground) -> Non
     nodes[0].start()
     eventually("it answers", lambda: tq("cluster-status", brokers=nodes[0].address).returncode == 0, nodes[0])
     shown = tq("cluster-status", brokers=nodes[0].address)
-    assert "NOT FORMED" in shown.stderr
+    assert "has not formed" in shown.stderr
     assert re.search(r"n1 is waiting for n2 \(.*refused\), n3 \(.*refused\) to form the cluster", shown.stderr), (
         shown.stderr
     )
@@ -269,7 +269,7 @@ def test_a_node_with_a_new_disk_is_refused(ground: Ground) -> None:
     )
     assert not wiped.ready()
     told = tq("cluster-status", brokers=wiped.address).stderr
-    assert "NOT FORMED" in told
+    assert "has not formed" in told
     assert "cannot rejoin the cluster, because its data directory" in told
     with Client([node.address for node in others]) as client:
         assert client.submit("echo", b"x").outcome == "created"
@@ -280,7 +280,7 @@ def test_leadership_is_transferred_to_a_node_that_is_named_or_not(cluster: Clust
         client.submit("echo", b"before", queue=queue)
         for node in cluster.followers():
             done = tq("cluster", "transfer", node.name, brokers=",".join(addresses(cluster.nodes)))
-            assert (done.returncode, done.stderr.strip()) == (0, f"{node.name} leads now")
+            assert (done.returncode, done.stderr.strip()) == (0, f"{node.name} is now the leader")
             assert cluster.leader() is node
             client.submit("echo", b"after", queue=queue)
         before = cluster.leader()

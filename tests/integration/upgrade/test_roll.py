@@ -90,7 +90,7 @@ def test_no_task_is_lost_or_done_twice_and_then_the_cluster_grows(ground: Ground
         assert re.findall(r"^(n\d): .*; up to date after", said, re.MULTILINE)[-1] == leader
         assert [node.starts for node in site.nodes] == [2, 2, 2]
         new = nodes_of(ground, ["n4"], site.nodes)
-        assert "n4 follows without a vote, as a spare" in add(new, site.nodes[0])
+        assert "n4 is a non-voting follower, on standby" in add(new, site.nodes[0])
         site.accepted.append(client.submit("echo", b"of four").id)
         site.count(client)
 
@@ -103,12 +103,12 @@ def test_a_new_version_that_does_not_start_costs_one_node(ground: Ground, old: O
         code, said = site.roll(client, site.command, "--within", "5s")
         assert code == 1
         assert "not up to date within 5s: n1 cannot be reached: " in said
-        assert "n3 leads" in said
+        assert "Leader: n3" in said
         assert [node.starts for node in site.nodes] == [1, 1, 1]
         site.accepted.append(client.submit("echo", b"two go on").id)
 
         site.broken = set()
-        _, again = said.split("go on with: ")
+        _, again = said.split("resume with: ")
         code, said = site.roll(client, *shlex.split(again)[3:])
         assert code == 0, said
         site.count(client)

@@ -21,7 +21,7 @@ def three() -> Iterator[Machines]:
 
 
 def test_all_disks_are_lost_and_a_backup_is_there(three: Machines) -> None:
-    three.eventually("it can lose a node", lambda: "may lose 1 more node" in three.status())
+    three.eventually("it can lose a node", lambda: "tolerates 1 node failure" in three.status())
     three.run("tq submit --type echo --payload kept --wait; tq backup /srv/tq.backup")
     three.run("systemctl stop tq-broker; mv /var/lib/tq /var/lib/lost", *three.names)
     three.run("tq restore /srv/tq.backup --config /etc/tq/broker.toml")
@@ -31,7 +31,7 @@ def test_all_disks_are_lost_and_a_backup_is_there(three: Machines) -> None:
 
 
 def test_work_goes_on_when_a_machine_is_lost(three: Machines) -> None:
-    three.eventually("it can lose a node", lambda: "may lose 1 more node" in three.status())
+    three.eventually("it can lose a node", lambda: "tolerates 1 node failure" in three.status())
     three.lose("broker2")
     assert "hello" in three.run("tq submit --type echo --payload hello --wait")
-    three.eventually("it has noticed", lambda: "cannot lose another node" in three.status())
+    three.eventually("it has noticed", lambda: "cannot tolerate a node failure" in three.status())

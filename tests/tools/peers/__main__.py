@@ -28,9 +28,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.tools.peers", description=(__doc__ or "").partition("\n\n")[2]
     )
-    parser.add_argument("part", nargs="?", choices=PARTS, help="without it both are measured")
-    parser.add_argument("--output", type=Path, help="write the tables there, between their markers")
-    parser.add_argument("--only", default="", help="peers whose name has this text")
+    parser.add_argument("part", nargs="?", choices=PARTS, help="comparison to run (default: both)")
+    parser.add_argument("--output", type=Path, help="write the tables between their markers in this Markdown file")
+    parser.add_argument("--only", default="", help="measure only the systems whose name contains this text")
     options = parser.parse_args()
     end_on_sigterm()
     wanted = [PARTS[options.part]] if options.part else list(PARTS.values())

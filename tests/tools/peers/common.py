@@ -23,7 +23,7 @@ class Runs:
     def some(self, most: int, process: Process) -> int:
         """How many more have run, when at least one has."""
         if not select.select([self._pipe], [], [], SILENT_SECONDS_MAX)[0] or not process.alive:
-            raise ProcessFailed(f"{process.name} ended, or nothing runs\n{process.tail()}")
+            raise ProcessFailed(f"{process.name} exited or stopped running tasks\n{process.tail()}")
         return len(os.read(self._pipe, most))
 
     def wait(self, count: int, process: Process) -> None:

@@ -78,4 +78,4 @@ def _wait_joined(argv: list[str], first: Process) -> None:
     end = time.monotonic() + READY_SECONDS_MAX
     while subprocess.run(argv, env=first.environ, capture_output=True, check=False).returncode:
         if time.monotonic() > end or not first.alive:
-            raise ProcessFailed(f"RabbitMQ does not start\n{first.tail()}")
+            raise ProcessFailed(f"RabbitMQ did not start\n{first.tail()}")

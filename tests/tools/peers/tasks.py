@@ -136,7 +136,7 @@ def redis(ground: Ground) -> str:
     end = time.monotonic() + READY_SECONDS_MAX
     while "Ready to accept" not in server.tail():
         if time.monotonic() > end or not server.alive:
-            raise ProcessFailed(f"redis-server does not start\n{server.tail()}")
+            raise ProcessFailed(f"redis-server did not start\n{server.tail()}")
         pause_while_alive(server)
     return f"redis://127.0.0.1:{port}/0"
 
@@ -147,7 +147,7 @@ def output(*argv: str) -> str:
 
 def table(only: str) -> Iterator[str]:
     """Of the peers whose name has this text."""
-    yield "| | one task a call, /s | through a worker, tasks/s | from a submit until it runs, ms |"
+    yield "| System | Single submissions (tasks/s) | Worker throughput (tasks/s) | Start latency (ms) |"
     yield "|---|---|---|---|"
     wanted = [peer for peer in peers() if only in peer.name]
     for peer in wanted:

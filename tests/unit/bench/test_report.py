@@ -27,7 +27,7 @@ def test_facts_are_of_this_machine(here: host_info.Facts) -> None:
     assert here.sync.count == 3
     assert here.libraries["pysyncobj"] == "0.3.17"
     assert 1 < here.python_step_ns < 1e6
-    assert "ns a step" in here.lines()[2]
+    assert "ns per calibration loop" in here.lines()[2]
 
 
 def test_text_names_figure_budget_and_verdict(here: host_info.Facts) -> None:
@@ -39,8 +39,8 @@ def test_text_names_figure_budget_and_verdict(here: host_info.Facts) -> None:
 
 def test_a_figure_stands_beside_the_one_without_what_it_is_about(here: host_info.Facts) -> None:
     line = Line("tls", "over TLS", 900, "/s", None, "higher", is_headline=True, without=1_200)
-    assert "900 /s, without 1,200" in report.as_text(here, [line])
-    assert "| over TLS | 900 /s, without 1,200 |" in report.as_markdown(here, [line])
+    assert "900 /s (baseline 1,200)" in report.as_text(here, [line])
+    assert "| over TLS | 900 /s (baseline 1,200) |" in report.as_markdown(here, [line])
 
 
 def test_json_is_one_document(here: host_info.Facts) -> None:

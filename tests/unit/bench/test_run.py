@@ -111,7 +111,7 @@ def test_a_key_and_a_signer_for_other_brokers_are_not_shown_to_these(monkeypatch
 
 def test_an_unknown_scenario_is_refused_with_those_that_there_are(capsys: pytest.CaptureFixture[str]) -> None:
     assert run.main(["F", "S99"]) == 2
-    assert "no scenario S99; there are F, L, broken" in capsys.readouterr().err
+    assert "S99. Choose from F, L, broken" in capsys.readouterr().err
 
 
 def test_usage_errors_are_two_and_help_is_zero() -> None:

@@ -141,7 +141,10 @@ class Functions:
 
 def table(only: str) -> Iterator[str]:
     """Of the peers whose name has this text."""
-    yield "| | 50 functions at a time, steps/s | processor time a step, ms | one function, a step, ms |"
+    yield (
+        "| System | Throughput with 50 concurrent functions (steps/s) | CPU time per step (ms) | Latency per step "
+        "(ms) |"
+    )
     yield "|---|---|---|---|"
     writes = []
     for peer in (peer for peer in peers() if only in peer.name):
@@ -151,7 +154,7 @@ def table(only: str) -> Iterator[str]:
             writes.append(f"{found.write_ms:.2f} ms ({peer.name})")
     yield ""
     if writes:
-        yield f"One task a call took {', '.join(writes)}."
+        yield f"A single submission took {', '.join(writes)}."
         yield ""
     packages = " · ".join(f"{name} {version(name)}" for name in ("absurd-sdk", "dbos", "restate-sdk"))
     yield f"{packages} · PostgreSQL {postgresql.version()} · Restate {restate.version()}"

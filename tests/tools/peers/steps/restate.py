@@ -52,7 +52,7 @@ def start(ground: Ground, environ: dict[str, str]) -> str:
     end = time.monotonic() + READY_SECONDS_MAX
     while not _registered(admin, body):
         if time.monotonic() > end or not server.alive:
-            raise ProcessFailed(f"Restate does not start\n{server.tail()}\n{ground.processes[-1].tail()}")
+            raise ProcessFailed(f"Restate did not start\n{server.tail()}\n{ground.processes[-1].tail()}")
         pause_while_alive(server)
     return f"127.0.0.1:{ingress}"
 
