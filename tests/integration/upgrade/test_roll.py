@@ -87,7 +87,7 @@ def test_no_task_is_lost_or_done_twice_and_then_the_cluster_grows(ground: Ground
         leader = client.cluster_status()["cluster"]["leader"]
         code, said = site.roll(client, site.command)
         assert code == 0, said
-        assert re.findall(r"^(n\d): .*; up to date after", said, re.MULTILINE)[-1] == leader
+        assert re.findall(r"^(n\d) restarted .* up to date after", said, re.MULTILINE)[-1] == leader
         assert [node.starts for node in site.nodes] == [2, 2, 2]
         new = nodes_of(ground, ["n4"], site.nodes)
         assert "n4 is a non-voting follower, on standby" in add(new, site.nodes[0])
