@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 import shutil
 import sys
 import textwrap
@@ -109,10 +110,13 @@ def one_line(text: str) -> str:
 def wrapped(text: str, width: int, indent: int = 0) -> str:
     """Lines of a terminal, broken between words; an id is a word. indent: of what a line does not hold, in cells."""
     lines = text.split("\n")
-    return "\n".join(
-        textwrap.fill(line, max(20, width), subsequent_indent=" " * indent, **_WRAP) if len(line) > width else line
-        for line in lines
-    )
+    return "\n".join(_wrap_line(line, max(20, width), indent) if len(line) > width else line for line in lines)
+
+
+def _wrap_line(line: str, width: int, indent: int) -> str:
+    """Wrap one line. A command in backticks is never split, so that it can be copied."""
+    glued = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), line)
+    return textwrap.fill(glued, width, subsequent_indent=" " * indent, **_WRAP).replace("\0", " ")
 
 
 _WRAP: dict[str, Any] = {

@@ -294,6 +294,7 @@ def test_a_terminal_breaks_lines_between_words_and_never_an_id() -> None:
     text = f"next: tq retry {ID} runs it again, attempts from 0\nshort"
     assert wrapped(text, 40, 6) == f"next: tq retry\n      {ID}\n      runs it again, attempts from 0\nshort"
     assert wrapped(text, 200) == text
+    assert wrapped("to see why, run `tq explain ID` now", 20) == "to see why, run\n`tq explain ID` now"
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from typing import Any
 
@@ -34,6 +35,8 @@ USAGE_ERRORS = (
     "config init --nodes 2",
     "verify --runs 1 --minutes 1",
 )
+PARSER_PREFIX = re.compile(r"^Error: Invalid value( for \S+( / \S+| \(env var: \S+\))?)?: ")
+"""The part of a usage error that Typer adds. It differs between Typer versions."""
 TERMINAL_COMMANDS = ("cluster-status", "cluster-status --wide", "doctor", "failures", "workers", "jobs", "stats")
 TASK_FACTS: tuple[dict[str, Any], ...] = (
     {"state": "pending", "ahead": 0},
@@ -70,7 +73,7 @@ def three_nodes() -> dict[str, Any]:
 
 def test_usage_errors(snapshot: SnapshotAssertion) -> None:
     errors = {command: run(FakeClient(), *shlex.split(command)).stderr.splitlines()[-1] for command in USAGE_ERRORS}
-    assert errors == snapshot
+    assert {command: PARSER_PREFIX.sub("", error) for command, error in errors.items()} == snapshot
 
 
 def test_terminal_output(snapshot: SnapshotAssertion) -> None:

@@ -91,7 +91,7 @@ def doctor(
         for row in found:
             mark = render.painted(here, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
             place = f"{row['node']}: {row['about']}: " if row["node"] else ""
-            render.tell(here, f"{mark} {place}{safe(row['text'])}")
+            render.tell(here, f"{mark} {place}{safe(row['text'])}", len("FAIL "))
         say(f"{wrong or 'no'} problem{'' if wrong == 1 else 's'} found")
     else:
         render.document({"wrong": wrong, "findings": found}, common.output)

@@ -90,7 +90,7 @@ def outbox(
         else:
             render.document(render.plain(report), common.output)
     elif retry_row is not None:
-        echo(f"rows marked to be sent again: {admin.retry(found, retry_row)}")
+        echo(f"rows queued for sending: {admin.retry(found, retry_row)}")
     elif drop_row is not None:
         which = "all rejected rows" if drop_row == admin.ALL else f"row {drop_row}"
         confirm(context, yes, f"Delete {which}? The tasks will never run.")

@@ -130,7 +130,7 @@ def test_that_a_dead_node_cannot_be_reached_is_told_once() -> None:
 # ---- on a terminal ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("width", [60, 80, 100, 200])
+@pytest.mark.parametrize("width", [50, 80, 100, 200])
 def test_no_line_breaks_in_a_terminal(width: int) -> None:
     result = run(calm(three()), "cluster-status", terminal=True, size=(width, 24))
     lines = result.stdout.splitlines()
