@@ -119,8 +119,7 @@ class ClientBase(Bound):
             ```
         """
         found = object.__new__(type(self))
-        vars(found).update(vars(self))
-        found._verbs = self._verbs.once(key)
+        vars(found).update(vars(self), _verbs=self._verbs.once(key))
         return found
 
     def new_ids(self, count: int) -> list[str]:

@@ -109,7 +109,7 @@ def test_verdicts_and_errors(worker: Process, tmp_path: Path) -> None:
         assert (cause.type, cause.message) == (kind, text)
         assert "app_tasks.py" in str(caught.value)
         assert "1 attempt" in str(caught.value)
-    with pytest.raises(TaskFailed, match="the result: must be int, not a set"):
+    with pytest.raises(TaskFailed, match="result: must be int, not a set"):
         t.unfit.submit().result(WAIT_S)
 
 

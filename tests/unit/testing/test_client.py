@@ -76,7 +76,7 @@ def test_weeks_pass_without_a_request_for_each_minute(monkeypatch: pytest.Monkey
         broker.worker(handlers(Book()))
         client, began = broker.client, broker.now
         submitted = client.submit("echo", b"x", delay=14 * DAY)
-        with pytest.raises(WaitTimeout, match="it is scheduled and goes on"):
+        with pytest.raises(WaitTimeout, match="still scheduled"):
             client.wait(submitted.id, 13 * DAY)
         assert (broker.now - began).total_seconds() == pytest.approx(13 * DAY, abs=1)
         assert client.wait(submitted.id).result == b"x"

@@ -165,7 +165,7 @@ def _awaiting(one: Operation, handle: TaskHandle[Any], timeout: float | None, *,
             except WaitTimeout:
                 if not left_ms:
                     raise WaitTimeout(
-                        f"timed out after {timeout:g} s waiting for {one.name}, which was not cancelled. Run `tq "
+                        f"timed out after {timeout:.10g} s waiting for {one.name}, which was not cancelled. Run `tq "
                         f"explain {handle.id}` to see why it has not finished.",
                         detail={"id": handle.id},
                     ) from None

@@ -177,7 +177,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             except BrokerUnavailable as error:
                 if end_ms is not None and self.clock.monotonic_ms() >= end_ms and self.core.is_on_its_way:
                     raise WaitTimeout(
-                        f"timed out after {timeout:g} s waiting for task {to_text(raw)}. The task was not cancelled."
+                        f"timed out after {timeout:.10g} s waiting for task {to_text(raw)}. The task was not cancelled."
                     ) from error
                 raise
             info = decode.task_info(reply.task, reply.index)
@@ -191,7 +191,8 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 looks = False
             if end_ms is not None and self.clock.monotonic_ms() >= end_ms:
                 raise WaitTimeout(
-                    f"timed out after {timeout:g} s waiting for task {info.id}, which is still {info.state}. The task "
+                    f"timed out after {timeout:.10g} s waiting for task {info.id}, which is still {info.state}. The "
+                    "task "
                     "was not cancelled.",
                     detail={"state": info.state},
                 )

@@ -43,7 +43,7 @@ def test_its_queue_is_used(app: str) -> None:
 @pytest.mark.parametrize(
     ("type", "payload", "says"),
     [
-        (TYPE, '{"nam": "x"}', "--payload: declared_tasks.thumb() has no argument 'nam'; it has name"),
+        (TYPE, '{"nam": "x"}', "--payload: declared_tasks.thumb() has no argument 'nam' (its parameters: name)"),
         (TYPE, "{}", "--payload: declared_tasks.thumb() is missing argument 'name'"),
         ("thumb", "{}", "--type: declared_tasks has no task 'thumb'. Did you mean declared_tasks.thumb?"),
     ],

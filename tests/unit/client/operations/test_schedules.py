@@ -74,7 +74,7 @@ def test_what_makes_no_sense_is_said_in_the_words_of_the_caller(broker: MemoryBr
         ({"grace": -1}, "grace is -1: must be a number of seconds"),
         ({"jitter": 1e9}, "jitter"),
         ({"start": START.replace(tzinfo=None)}, "start is .*: must have a time zone"),
-        ({"idempotency_key": "k"}, "idempotency_key is 'k': does not fit"),
+        ({"idempotency_key": "k"}, "idempotency_key is 'k': cannot be set"),
         ({"priority": 256}, "priority"),
     ]
     for fields, said in wrong:
