@@ -59,7 +59,7 @@ class Renderer:
             undefined=jinja2.StrictUndefined,
         )  # fmt: skip
         self._engine.filters.update(
-            ago=self._ago, age=self._age, clock=self._clock_time, moment=moment, span=plain, count=count, counted=counted, short=short, rate=rate, speed=speed, linked=self.linked, change=change_words, told=told, why=why, standing=standing, axis=axis, bytes=size, series=series, clock_text=time_of_day, mark=mark_words, what=what, spans=spans,
+            ago=self._ago, age=self._age, clock=self._clock_time, moment=moment, span=plain, count=count, counted=counted, inline_code=mark_inline_code, short=short, rate=rate, speed=speed, linked=self.linked, change=change_words, told=told, why=why, standing=standing, axis=axis, bytes=size, series=series, clock_text=time_of_day, mark=mark_words, what=what, spans=spans,
             facts=facts, progress=progress_words, host=host, plain_number=plain_number, capitalize_first=capitalized,
         )  # fmt: skip
         self._engine.globals.update(
@@ -155,6 +155,13 @@ def carried(excerpt: Excerpts, data: bytes, content_type: str | None) -> Markup:
 def count(number: int | None) -> str:
     """Nothing for nothing: a table of zeros says nothing."""
     return f"{number:,}" if number else ""
+
+
+def mark_inline_code(message: object) -> Markup:
+    """Escape a message, and turn the parts that it encloses in backticks into ``<code>`` elements."""
+    parts = re.split(r"`([^`]+)`", str(message))
+    parts[1::2] = [Markup("<code>{}</code>").format(code) for code in parts[1::2]]
+    return Markup("").join(parts)
 
 
 def without_state(state: str, explanation: str) -> str:

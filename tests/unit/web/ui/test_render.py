@@ -11,7 +11,7 @@ from tq.client.operations.api_keys import Change
 from tq.model.enums import Reason
 from tq.observability.node_diagnostics import Problem, why
 from tq.system import RealClock
-from tq.web.ui.render import REASONS, Renderer, change_words, host, speed, told, what
+from tq.web.ui.render import REASONS, Renderer, change_words, host, mark_inline_code, speed, told, what
 
 ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
 
@@ -58,6 +58,10 @@ PAUSES: list[dict[str, Any]] = [{"paused": True}, {"paused": False}, {"rate": "5
 )
 def test_an_address_is_shown_without_its_port(address: str, shown: str) -> None:
     assert host(address) == shown
+
+
+def test_inline_code_is_marked_and_escaped() -> None:
+    assert mark_inline_code("<b> run `tq <x>` or `") == "&lt;b&gt; run <code>tq &lt;x&gt;</code> or `"
 
 
 def test_ids_are_links_and_all_else_stays_text() -> None:
