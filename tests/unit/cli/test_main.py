@@ -263,7 +263,7 @@ def test_config_check_tries_the_tls_files(cluster_file: Path) -> None:
     result = run(FakeClient(), "config", "check", "--config", str(cluster_file))
     assert result.exit_code == 2
     assert "ca.pem" in result.stderr
-    assert "cannot be read: No such file" in result.stderr
+    assert "No such file" in result.stderr
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])

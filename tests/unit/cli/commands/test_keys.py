@@ -88,7 +88,7 @@ def test_rotate_leaves_the_new_key_in_the_file(client: Any, tmp_path: Path) -> N
     assert run(client, "keys", "rotate", "ci", "--key-file", str(file)).exit_code == 0
     assert file.read_text() == f"{third.text}\n"
     client.revoke_key("ci")
-    for name, word in (("ci", "no key"), (old.id, "has ended")):
+    for name, word in (("ci", "no API key"), (old.id, "revoked")):
         assert word in run(client, "keys", "rotate", name, "--key-file", str(file)).stderr
     client.create_key("other")
     assert run(client, "keys", "rotate", "other", "--key-file", str(file)).exit_code == 1
