@@ -106,7 +106,7 @@ def test_submit_twice_under_one_id(run: Any) -> None:
     assert (again.returncode, json.loads(again.stdout)["outcome"]) == (0, "duplicate")
     other = run("submit", "-t", "nobody", "--id", key, "-p", "other")
     assert (other.returncode, other.stdout) == (1, "")
-    assert "other content" in other.stderr
+    assert "different type, arguments or options" in other.stderr
 
 
 def test_status_in_every_form(run: Any, client: Client) -> None:
@@ -209,7 +209,7 @@ def test_explain_and_events(run: Any, client: Client, queue: str) -> None:
     task = client.submit("nobody", queue=queue)
     why = run("explain", task.id)
     assert why.returncode == 0
-    assert "no worker" in why.stdout
+    assert "no connected worker" in why.stdout
     client.cancel(task.id)
     happened = run("events", task.id, "--after", "0.0", "--limit", "2", "-o", "json")
     assert [json.loads(line)["kind"] for line in happened.stdout.splitlines()] == ["created", "cancelled"]
@@ -236,7 +236,7 @@ def test_explain_in_every_state(shared_broker: Broker, worker: Process, client: 
         client.submit("send", queue=f"{queue}-paused").id: ("the provider is down", f"tq queues resume {queue}-paused"),
         client.submit("fail", b"no luck", retry=later).id: ("will be retried", "attempt 1 failed on w1"),
         client.submit("fail", b"no luck", retry=again).id: ("its only attempt failed", "Failed: no luck"),
-        client.submit("fail", b"fatal: never").id: ("no retry can help", "is permanent"),
+        client.submit("fail", b"fatal: never").id: ("will not be retried", "is permanent"),
         client.submit("echo").id: ("completed by w1", "`tq status "),
         client.submit("nobody", queue=queue, expires_in=0.2).id: ("expired", "`tq retry "),
         client.submit("nobody", queue=queue, deadline=0.2).id: ("dead: its deadline", "restarts the deadline"),
