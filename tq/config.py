@@ -42,13 +42,14 @@ def _key(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
 def may_be_path(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if value and not re.fullmatch(r"(/[A-Za-z0-9._~-]+)+", value):
         raise ValueError(
-            f'{attribute.name} = "{value}": write it as "/tq": it begins with a slash and does not end with one'
+            f'{attribute.name} = "{value}": must be a URL path that starts with a slash and does not end with one, '
+            'such as "/tq"'
         )
 
 
 def may_be_link(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if value and not (re.match(r"https?://[^/\s]", value) and value.isprintable() and " " not in value):
-        raise ValueError(f'{attribute.name} = "{value}": write an address that begins with https:// or http://')
+        raise ValueError(f'{attribute.name} = "{value}": must be a URL that starts with https:// or http://')
 
 
 class Between:
@@ -70,7 +71,7 @@ def is_name(_instance: object, attribute: attrs.Attribute[Any], value: str) -> N
 
 def is_folder(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if not value.strip():
-        raise ValueError(f'{attribute.name} = "{value}": must be the path of a folder')
+        raise ValueError(f'{attribute.name} = "{value}": must be the path of a directory')
 
 
 def is_host_port(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
@@ -99,8 +100,8 @@ def host_fault(name: str) -> str | None:
     if _is_in_urls(name):
         return None
     return (
-        f'no browser sends "{name}" as a name: write "tasks.example", without https://, port and path. * stands for '
-        f"nothing; {PUNYCODE}"
+        f'"{name}" is not a valid host name. Use a name such as "tasks.example", without a scheme, port or path. '
+        f"Wildcards are not supported. {PUNYCODE}"
     )
 
 
@@ -109,16 +110,16 @@ def origin_fault(origin: str) -> str | None:
     parts = _ORIGIN.fullmatch(origin)
     if parts is None or not _is_in_urls(parts["name"]) or origin != origin.lower():
         return (
-            f'no browser sends "{origin}": write each as "https://name" or "http://name:port", in small letters, without '
-            f"a path. * stands for nothing; {PUNYCODE}"
+            f'"{origin}" is not a valid origin. Use "https://name" or "http://name:port", in lower case and without a '
+            f"path. Wildcards are not supported. {PUNYCODE}"
         )
     port = parts["port"]
     if port is not None and (not _is_port(port) or port == USUAL_PORTS[parts["scheme"]]):
-        return f'no browser sends "{origin}": leave out ":{port}"'
+        return f'"{origin}" never matches, because browsers do not send this port in an origin. Remove ":{port}"'
     return None
 
 
-PUNYCODE: Final = "names beyond ASCII are written as browsers send them, such as xn--mnchen-3ya.example"
+PUNYCODE: Final = "Write non-ASCII names in Punycode, such as xn--mnchen-3ya.example"
 USUAL_PORTS: Final = {"http": "80", "https": "443"}
 """Browsers leave them out."""
 _ORIGIN: Final = re.compile(r"(?P<scheme>https?)://(?P<name>\[[^\]]+\]|[^:]+)(:(?P<port>.*))?", re.IGNORECASE)
@@ -141,7 +142,9 @@ def are_networks(_instance: object, attribute: attrs.Attribute[Any], value: str)
         try:
             ipaddress.ip_network(network)
         except ValueError as error:
-            raise ValueError(f'{attribute.name}: {error}: write addresses as "10.0.0.7" or "10.0.0.0/8"') from None
+            raise ValueError(
+                f'{attribute.name}: {error}. Use IP addresses or networks, such as "10.0.0.7" or "10.0.0.0/8"'
+            ) from None
 
 
 def split(text: str) -> list[str]:
@@ -180,7 +183,9 @@ def parse_address(field: str, value: str) -> tuple[str, int]:
     host, _colon, port = value.strip().rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if not _is_host(bare) or (":" in host and bare is host) or not _is_port(port):
-        raise ValueError(f'{field} = "{value}": write "host:port", for example "127.0.0.1:{limits.PORT_CLIENT}"')
+        raise ValueError(
+            f'{field} = "{value}": must have the form "host:port", such as "127.0.0.1:{limits.PORT_CLIENT}"'
+        )
     return bare, int(port)
 
 
@@ -241,7 +246,7 @@ class NodeSection:
     def __attrs_post_init__(self) -> None:
         if self.listen == self.metrics_listen:
             raise ValueError(
-                f'metrics_listen = "{self.metrics_listen}" is also the address of listen: use another port'
+                f'metrics_listen = "{self.metrics_listen}" is the same as node.listen. Use a different port'
             )
 
 
@@ -261,12 +266,14 @@ PEERS_EXAMPLE = '{id = "n1", peer = "127.0.0.1:7380", client = "127.0.0.1:7379"}
 def are_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[PeerEntry, ...]) -> None:
     """No two share a name or an address. What is no size to form a cluster of may be one to join (``Identity``)."""
     if len(value) == 2 or len(value) > limits.RAFT_MEMBERS_MAX:
-        raise ValueError(f"{attribute.name} = {len(value)} nodes: a cluster must have 1, 3, 5 or 7")
+        raise ValueError(f"{attribute.name} lists {len(value)} nodes, but a cluster must have 1, 3, 5 or 7")
     for what in ("id", "peer", "client"):
         told = [getattr(entry, what) for entry in value]
         twice = {one for one in told if told.count(one) > 1}
         if twice:
-            raise ValueError(f'{attribute.name}: {what} = "{min(twice)}" is listed twice')
+            raise ValueError(
+                f'{attribute.name}: {what} = "{min(twice)}" is listed twice. Each node needs its own {what}'
+            )
 
 
 @attrs.frozen
@@ -349,7 +356,7 @@ class LeasesSection:
         if self.heartbeat_ms * 2 > min(self.lease_ms, self.session_ms):
             raise ValueError(
                 f"heartbeat_ms = {self.heartbeat_ms}: must be at most half of lease_ms ({self.lease_ms}) "
-                f"and of session_ms ({self.session_ms}), so that one lost heartbeat does no harm"
+                f"and of session_ms ({self.session_ms}), so that a worker keeps its tasks if one heartbeat is lost"
             )
 
 
@@ -476,8 +483,8 @@ class TlsSection:
         for names in (("ca_file", "cert_file", "key_file"), ("client_cert_file", "client_key_file")):
             given = [name for name in names if getattr(self, name)]
             if len(given) not in (0, len(names)):
-                needed = f"{', '.join(names[:-1])} and {names[-1]}"
-                raise ValueError(f"{' and '.join(given)} is not enough: TLS needs {needed}")
+                missing = " and ".join(f"tls.{name}" for name in names if name not in given)
+                raise ValueError(f"{given[0]} is set, so {missing} must be set too")
 
     @property
     def is_on(self) -> bool:
@@ -488,9 +495,9 @@ class TlsSection:
         """Raises ValueError: they cannot come over TLS."""
         if not self.client_pair[0]:
             raise ValueError(
-                "tls.cert_file: clients must use TLS, because other machines can reach node.listen or tls.clients "
-                "requires it, but there is no certificate. tq certs issue makes one; tls.clients = false accepts "
-                "plain text instead"
+                "tls.cert_file is not set, but clients must use TLS because other machines can reach node.listen or "
+                "tls.clients requires it. Create a certificate with `tq certs issue`, or set tls.clients = false to "
+                "accept plaintext connections"
             )
 
     @property
@@ -628,24 +635,26 @@ class Config:
             ]:  # fmt: skip
                 if not is_loopback(address):
                     raise ValueError(
-                        f'{field} = "{address}": nodes on different machines need TLS; set the keys of [tls]'
+                        f'{field} = "{address}": nodes on different machines need TLS. '
+                        "Set tls.ca_file, tls.cert_file and tls.key_file"
                     )
         if self.takes_tls:
             self.tls.check_clients()
         if self.cluster.join == "true" and len(peers) <= 1:
-            raise ValueError("cluster.join = true: cluster.peers must list the nodes of the cluster")
+            raise ValueError("cluster.join = true requires cluster.peers to list the nodes of the cluster to join")
         if peers and self._listed is None:
             if self.cluster.join != "true":
                 raise ValueError(
-                    f'node.id = "{self.node.id}" is not in cluster.peers; the list must also contain the node itself'
+                    f'node.id = "{self.node.id}" is not in cluster.peers. Add this node to the list, or correct node.id'
                 )
             if not _is_host(self.node.id):
                 raise ValueError(
-                    f'node.id = "{self.node.id}" must be the name of its host, or a node in cluster.peers: the others dial it'
+                    f'node.id = "{self.node.id}" is not a valid host name. A node that is not in cluster.peers must '
+                    "use its host name as its ID, because the other nodes connect to that name"
                 )
         if len(peers) > 1 and not self.cluster.secret_file:
             raise ValueError(
-                "cluster.secret_file: the nodes of a cluster need a shared secret; set the path of its file"
+                "cluster.secret_file is not set. The nodes of a cluster need a shared secret to authenticate each other"
             )
 
     @property
@@ -705,8 +714,8 @@ def read_secret(file: str) -> bytes:
     secret = read_private("cluster.secret_file", file).strip()
     if len(secret) < SECRET_BYTES_MIN:
         raise ConfigError(
-            f'cluster.secret_file = "{file}" has {len(secret)} bytes: it must have at least {SECRET_BYTES_MIN} '
-            "random bytes"
+            f'cluster.secret_file = "{file}" contains only {len(secret)} bytes. The secret must be at least '
+            f"{SECRET_BYTES_MIN} random bytes"
         )
     return secret
 
@@ -734,7 +743,7 @@ def why_exposed(key: str, file: str) -> str | None:
     path = Path(file)
     if not is_open_to_all(file) or os.statvfs(path).f_flag & os.ST_RDONLY:
         return None
-    return f'{key} = "{path}" can be read by other users: {command("chmod 600 {}", path)}'
+    return f'{key} = "{path}" can be read by other users. Run `{command("chmod 600 {}", path)}`'
 
 
 def is_open_to_all(file: str) -> bool:
@@ -801,7 +810,7 @@ def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any]
             problems.append(str(error))
     if config is None:
         where = f" in {path}" if path else ""
-        raise ConfigError(f"the configuration{where} cannot be used:\n  " + "\n  ".join(problems))
+        raise ConfigError(f"invalid configuration{where}:\n  " + "\n  ".join(problems))
     return Loaded(_found(path, config, origins), origins)
 
 
@@ -825,7 +834,7 @@ def _found(file: Path | None, config: Config, origins: Mapping[str, str]) -> Con
         except UnicodeEncodeError as error:
             raise ConfigError(
                 f'{key} = "{value}": the locale of this process ({error.encoding}) does not allow these characters '
-                "in file names; set LC_ALL=C.UTF-8"
+                "in file names. Set LC_ALL=C.UTF-8"
             ) from error
         config = attrs.evolve(config, **{section: attrs.evolve(record, **{name: path})})
     return config
@@ -838,7 +847,7 @@ def at_home(path: str, folder: Path) -> str:
     return os.path.expanduser(os.path.expandvars(path))
 
 
-ALIEN = {"\xa0": "a no-break space", "“": "a typographic quote", "”": "a typographic quote", "„": "a typographic quote", "’": "a typographic quote", "–": "a dash"}  # fmt: skip
+ALIEN = {"\xa0": "a no-break space", "“": "a typographic quote", "”": "a typographic quote", "„": "a typographic quote", "’": "a typographic quote", "–": "an en dash"}  # fmt: skip
 """What is copied from web pages and word processors, and looks right."""
 
 
@@ -856,7 +865,7 @@ def _parsed(text: str) -> dict[str, Any]:
         line = text.split("\n")[int(at[1]) - 1] if at else ""
         found = alien(line)
         raise tomllib.TOMLDecodeError(
-            f"{error}: the line has {found}; type it again" if found else str(error)
+            f"{error}: the line contains {found}. Replace it with the plain ASCII character" if found else str(error)
         ) from None
 
 
@@ -865,7 +874,7 @@ def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, 
         text = user_files.text(path)
         document = _parsed(text.replace("\r\n", "\n").replace("\r", "\n"))
     except FileNotFoundError:
-        raise ConfigError(f"no configuration file {path}: tq config init writes one") from None
+        raise ConfigError(f"the configuration file {path} does not exist. Create one with `tq config init`") from None
     except OSError as error:
         raise ConfigError(f"cannot read the configuration file {path}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
@@ -873,13 +882,13 @@ def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, 
     for section, values in document.items():
         owner = next((name for name, cls in SECTIONS.items() if section in attrs.fields_dict(cls)), None)
         if section not in SECTIONS and owner is not None:
-            problems.append(f"{section} is outside of its section: write it below [{owner}]")
+            problems.append(f"{section} is not inside a section. Move it below [{owner}]")
             continue
         if section not in SECTIONS:
             problems.append(f"[{section}] is not a section{_nearest(section, SECTIONS)}")
             continue
         if not isinstance(values, dict):
-            problems.append(f"{section} must be a section: write [{section}], with its keys below it")
+            problems.append(f"{section} must be a section. Write [{section}] with its settings below it")
             continue
         for name, value in values.items():
             tree[section][name] = value
@@ -894,15 +903,15 @@ def _merge_environment(
             continue
         section, _, name = variable[3:].lower().partition("__")
         if section not in SECTIONS:
-            problems.append(f"environment {variable}: {section} is not a section{_nearest(section, SECTIONS)}")
+            problems.append(f"environment variable {variable}: {section} is not a section{_nearest(section, SECTIONS)}")
         elif variable != variable.upper():
-            problems.append(f"environment {variable}: write it in capitals, {variable.upper()}")
+            problems.append(f"environment variable {variable} must be upper case: {variable.upper()}")
         else:
             try:
                 tree[section][name] = _Text(text if f"{section}.{name}" in PATHS else os.fsencode(text).decode())
                 origins[f"{section}.{name}"] = variable
             except UnicodeDecodeError:
-                problems.append(f"environment {variable}: is not UTF-8 text")
+                problems.append(f"environment variable {variable} is not valid UTF-8")
 
 
 def unread(environ: Mapping[str, str]) -> Iterator[str]:
@@ -915,7 +924,7 @@ def unread(environ: Mapping[str, str]) -> Iterator[str]:
     for variable in environ:
         if variable in known:
             section, name = known[variable]
-            yield f"{variable} is not read: write TQ_{section.upper()}__{name.upper()}"
+            yield f"{variable} is ignored. Use TQ_{section.upper()}__{name.upper()}, with two underscores"
 
 
 WHOLE_NUMBER_DIGITS_MAX = 30
@@ -935,13 +944,15 @@ def _structure(section: str, cls: type, values: dict[str, Any], origins: Mapping
         field = fields.get(name)
         try:
             if field is None:
-                raise ValueError(f"{name} is not a key{_nearest(name, fields)}")
+                raise ValueError(f"{name} is not a setting{_nearest(name, fields)}")
             usable[name] = _structured(name, value, field.type)
             if field.validator is not None:
                 field.validator(None, field, usable[name])
         except ValueError as error:
             origin = origins[f"{section}.{name}"]
-            source = "" if origin == "file" else f" ({origin})"
+            source = (
+                "" if origin == "file" else " (from a command-line option)" if origin == "flag" else f" (from {origin})"
+            )
             problems.append(f"{section}.{error}{source}")
     if len(problems) > told:
         return None
@@ -956,13 +967,13 @@ def _structured(name: str, value: Any, kind: Any) -> Any:
     try:
         return _CONVERTER.structure(value, kind)
     except ValueError as error:
-        unit = " of milliseconds" if name.endswith("_ms") else " of bytes" if "_bytes" in name else ""
+        unit = " (milliseconds)" if name.endswith("_ms") else " (bytes)" if "_bytes" in name else ""
         raise ValueError(f"{name} = {error}{unit}") from None
 
 
 def _nearest(name: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(name.lower(), list(known), 1)
-    return f"; did you mean {close[0]}?" if close else f"; known are {', '.join(sorted(known))}"
+    return f". Did you mean {close[0]}?" if close else f". The valid names are {', '.join(sorted(known))}"
 
 
 def _whole_number(value: Any, _type: type) -> int:
@@ -971,15 +982,15 @@ def _whole_number(value: Any, _type: type) -> int:
         if digits.isascii() and digits.isdigit() and len(digits) <= WHOLE_NUMBER_DIGITS_MAX:
             return int(value)
     if isinstance(value, bool) or not isinstance(value, int):
-        raise ValueError(f"{_shown(value)}: must be a whole number")
+        raise ValueError(f"{_shown(value)}: must be an integer")
     return value
 
 
 def _text(value: Any, _type: type) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{_shown(value)}: must be text, in quotes")
+        raise ValueError(f"{_shown(value)}: must be a string in quotes")
     if "\0" in value:
-        raise ValueError(f"{_shown(value)}: has a NUL character")
+        raise ValueError(f"{_shown(value)}: must not contain a NUL character")
     return str(value)
 
 
@@ -999,7 +1010,9 @@ def _peers(value: Any, _type: type) -> tuple[PeerEntry, ...]:
     keys = [field.name for field in attrs.fields(PeerEntry)]
     for entry in value:
         if sorted(entry) != sorted(keys) or not all(isinstance(text, str) for text in entry.values()):
-            raise ValueError(f"{_shown(entry)}: a node has {', '.join(keys)}, all text, for example {PEERS_EXAMPLE}")
+            raise ValueError(
+                f"{_shown(entry)}: each node needs exactly the string fields {', '.join(keys)}, for example {PEERS_EXAMPLE}"
+            )
         found.append(PeerEntry(**entry))
     return tuple(found)
 

@@ -119,8 +119,8 @@ def check_leak(text: str) -> None:
     id = key_in(text)
     if id is not None:
         raise InvalidRequest(
-            f"this names something by the secret of API key {id}, and nothing was done: the secret has been seen, so end "
-            f"it (tq keys revoke {id}, or tq keys rotate {id} --keep 0)",
+            f"the request was rejected because a name in it contains the secret of API key {id}. Treat the key as "
+            f"leaked: run `tq keys revoke {id}` or `tq keys rotate {id} --keep 0`",
             detail={"key": id},
         )
 
@@ -143,7 +143,10 @@ class PayloadTooLarge(TqError):
     @classmethod
     def of(cls, field: str, size: int, bound: int, what: str = "") -> PayloadTooLarge:
         """Build an error for a ``size`` above ``bound``. ``what`` replaces the field name in the message."""
-        text = f"{what or f'the {field}'} has {size:,} bytes: at most {bound:,}; store it elsewhere and send its name"
+        text = (
+            f"{what or f'the {field}'} has {size:,} bytes, which exceeds the limit of {bound:,}. "
+            "Store large data elsewhere and send a reference to it"
+        )
         return cls(text, detail={"field": field, "value": size, "bound": bound})
 
 

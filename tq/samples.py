@@ -33,7 +33,7 @@ async def echo(payload: bytes, ctx: Context) -> bytes:
 def sleep(payload: bytes, ctx: Context) -> bytes:
     seconds = float(payload or b"1")
     if not 0 <= seconds <= SLEEP_SECONDS_MAX:
-        raise Fatal(f"cannot sleep {seconds:g} s: from 0 to {SLEEP_SECONDS_MAX:g}")
+        raise Fatal(f"cannot sleep for {seconds:g} s: the duration must be between 0 and {SLEEP_SECONDS_MAX:g}")
     if ctx.wait_cancelled(seconds):
         raise Stopped
     return b"%g" % seconds
@@ -43,13 +43,13 @@ def sleep(payload: bytes, ctx: Context) -> bytes:
 def compute(payload: bytes, ctx: Context) -> bytes:
     below = int(payload or b"100000")
     if not 0 <= below <= COMPUTE_BELOW_MAX:
-        raise Fatal(f"cannot count primes below {below}: from 0 to {COMPUTE_BELOW_MAX}")
+        raise Fatal(f"cannot count primes below {below}: the number must be between 0 and {COMPUTE_BELOW_MAX}")
     return b"%d" % primes_below(below)
 
 
 @HANDLERS.handler("fail")
 def fail(payload: bytes, ctx: Context) -> bytes:
-    text = payload.decode(errors="replace") or "asked to fail"
+    text = payload.decode(errors="replace") or "intentional failure"
     verb, colon, rest = text.partition(":")
     if colon and verb == "fatal":
         raise Fatal(rest.strip())

@@ -151,7 +151,7 @@ class RealFile:
         while written < len(data):
             more = os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
             if more == 0:
-                raise OSError(errno.EIO, "the file takes no more bytes", self.path)
+                raise OSError(errno.EIO, "the write returned no bytes", self.path)
             written += more
 
     def read(self, offset: int, count: int) -> bytes:
@@ -206,7 +206,7 @@ class RealDisk:
     def real_path(self, path: str) -> str:
         """Where ``path`` is for the kernel: for LMDB, which opens its files itself."""
         if path.startswith("/") or ".." in path.split("/"):
-            raise ValueError(f"{path!r} leaves the data directory")
+            raise ValueError(f"the path {path!r} is outside the data directory")
         return os.path.join(self.root, path) if path else self.root
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
@@ -251,12 +251,12 @@ class RealDisk:
 
     def lock(self) -> None:
         if self._lock_descriptor >= 0:
-            raise BlockingIOError(errno.EAGAIN, "this process has locked the data directory already", self.root)
+            raise BlockingIOError(errno.EAGAIN, "this process has already locked the data directory", self.root)
         if self._is_refused:
             raise OSError(
                 errno.ENOTSUP,
-                f"it is on a file system of type {self.file_system}, where locks, syncs and mapped files are not "
-                'reliable: use a local disk, or accept the risk with storage.remote_disk = "allow"',
+                f"the directory is on a file system of type {self.file_system}, where locks, syncs and memory-mapped "
+                'files are not reliable. Use a local disk, or accept the risk with storage.remote_disk = "allow"',
                 self.root,
             )
         path = os.path.join(self.root, LOCK_NAME)
@@ -268,7 +268,7 @@ class RealDisk:
             raise BlockingIOError(error.errno, "another process is using the data directory", self.root) from error
         except OSError as error:
             os.close(descriptor)
-            raise OSError(error.errno, f"it cannot be locked: {error.strerror}", self.root) from error
+            raise OSError(error.errno, f"the directory cannot be locked: {error.strerror}", self.root) from error
         self._lock_descriptor = descriptor
 
     def unlock(self) -> None:

@@ -38,7 +38,7 @@ class RetryAfter(Verdict):
 
     def __init__(self, seconds: float, message: str = "") -> None:
         self.seconds = _seconds("RetryAfter", seconds)
-        super().__init__(message or f"asked to be tried again after {seconds:g} s")
+        super().__init__(message or f"retry requested after {seconds:g} s")
 
 
 class Snooze(Verdict):
@@ -128,5 +128,5 @@ def _seconds(name: str, seconds: float) -> float:
             return seconds
         shown = repr(seconds)
     except OverflowError:  # a whole number that no float can hold
-        shown = "a number without measure"
-    raise ValueError(f"{name}({shown}): seconds must be a finite number, 0 or more")
+        shown = "<a very large integer>"
+    raise ValueError(f"{name}({shown}): seconds must be a finite number that is not negative")

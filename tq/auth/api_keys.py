@@ -82,11 +82,11 @@ def parse(text: Any) -> ApiKey:
     found = _FORM.fullmatch(text)
     if found is None:
         raise _wrong(
-            f"is not a tq key: a key is {PREFIX}, {ID_CHARS} characters, _, and {SECRET_CHARS + CHECKSUM_CHARS} more "
-            "characters"
+            f"is malformed. A key consists of `{PREFIX}`, {ID_CHARS} characters, `_` and "
+            f"{SECRET_CHARS + CHECKSUM_CHARS} more characters"
         )
     if _checksum(text[:-CHECKSUM_CHARS]) != text[-CHECKSUM_CHARS:]:
-        raise _wrong("has a wrong or missing character: copy it again")
+        raise _wrong("has a wrong or missing character. Copy it again")
     return ApiKey(found[1], text)
 
 
@@ -95,7 +95,7 @@ def parse_file(text: str) -> tuple[ApiKey, ...]:
     both are accepted. Raises InvalidRequest."""
     lines = [line for line in text.splitlines() if line.strip()]
     if not 1 <= len(lines) <= FILE_KEYS_MAX:
-        raise _wrong(f"file has {len(lines)} lines: it must have one key, or two keys on separate lines")
+        raise _wrong(f"file has {len(lines)} lines. It must contain one key, or two keys on separate lines")
     return tuple(map(parse, lines))
 
 

@@ -97,7 +97,7 @@ def check_values(datas: Sequence[bytes], most: int) -> None:
         while at < end:
             count += 1
             if count > most:
-                raise ValueError(f"it holds more than {most:,} values")
+                raise ValueError(f"it contains more than {most:,} CBOR values")
             head = data[at]
             at += 1
             size = head & 31
@@ -153,12 +153,12 @@ def require_plain(value: object) -> None:
             rest.extend(item.values())  # type: ignore[attr-defined]
         elif kind is int:
             if not INT_MIN <= item <= INT_MAX:  # type: ignore[operator]
-                raise ValueError("an integer is beyond 64 bits")
+                raise ValueError("an integer does not fit in 64 bits")
         elif kind is float:
             if not math.isfinite(item):  # type: ignore[arg-type]
                 raise ValueError("a float is not finite")
         else:
-            raise ValueError(f"a value is {item!r}")
+            raise ValueError(f"unsupported CBOR value {item!r}")
 
 
 INT_MIN = -(1 << 63)
@@ -170,7 +170,7 @@ _KEPT_BYTES = 4096  # that a reader may hold until it is used again
 
 
 def _refuse(*_args: Any) -> NoReturn:
-    raise ValueError("tags are not used")
+    raise ValueError("CBOR tags are not allowed")
 
 
 # The library's own tags can be overridden, not switched off; a test tries every number.

@@ -44,7 +44,10 @@ NAMED: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-FORMS: Final = 'must be as "0 3 * * *", with seconds before it "0 0 3 * * *", "@every 90s", or ' + ", ".join(NAMED)
+FORMS: Final = (
+    'must have five fields such as "0 3 * * *", or six with the seconds first, or be an interval such as "@every 90s", '
+    "or one of " + ", ".join(NAMED)
+)
 SHORTEST_MS: Final = SECOND_MS
 
 _EPOCH: Final = datetime(1970, 1, 1)  # as the clocks on the wall
@@ -78,7 +81,7 @@ class Times:
             self._sim = _parsed(expression, words)
             self._is_by_elapsed = any(field.startswith("*") for field in words[-5:-3])
             if self._match(0) is None:
-                raise InvalidRequest.of("expression", expression, "there is no such day")
+                raise InvalidRequest.of("expression", expression, "no date matches it")
 
     def after(self, moment_ms: int) -> int | None:
         """The first time behind this moment; None: there is none any more."""
@@ -175,9 +178,9 @@ def fault_of(expression: str, zone: str, start_ms: int | None = None, end_ms: in
             if fault is not None:
                 return fault
     if start_ms is not None and end_ms is not None and end_ms < start_ms:
-        return f"it ends at {show(end_ms, zone)}, before it starts at {show(start_ms, zone)}"
+        return f"the schedule ends at {show(end_ms, zone)}, before it starts at {show(start_ms, zone)}"
     if found.after((start_ms or 0) - 1) is None:
-        return "none of its times is between its start and its end"
+        return "the schedule has no run between its start and its end"
     return None
 
 
@@ -191,8 +194,10 @@ def _fault_of_step(name: str, part: str) -> str | None:
     span = size if first is None else size - first if last is None else last - first + 1
     if step is None or step <= span:
         return None
-    every = f'; for every {step} {name.partition(" ")[0]}s write "@every {step}{unit}"' if unit else ""
-    return f"{part!r} means the {name} {(first or 0) + (name in _FROM_ONE)} alone{every}"
+    every = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
+    return (
+        f"{part!r} matches only {name} {(first or 0) + (name in _FROM_ONE)}, because the step exceeds the range{every}"
+    )
 
 
 @lru_cache(maxsize=10_000)
@@ -232,8 +237,8 @@ def _parsed(expression: str, words: list[str]) -> CronSim:
             try:
                 CronSim(" ".join(alone), _EPOCH)
             except CronSimError:
-                raise InvalidRequest.of("expression", expression, f"{words[place]!r} is no {name}") from None
-        raise InvalidRequest.of("expression", expression, "there is no such day") from None
+                raise InvalidRequest.of("expression", expression, f"{words[place]!r} is not a valid {name}") from None
+        raise InvalidRequest.of("expression", expression, "no date matches it") from None
 
 
 def _every_ms(expression: str, words: list[str]) -> int:
@@ -241,7 +246,9 @@ def _every_ms(expression: str, words: list[str]) -> int:
     parts = _PART.findall(text)
     every_ms = sum(int(number) * _UNITS[unit] for number, unit in parts)
     if not parts or _PART.sub("", text) or every_ms % SECOND_MS or not SHORTEST_MS <= every_ms <= DURATION_MS_MAX:
-        raise InvalidRequest.of("expression", expression, 'must be whole seconds, as "@every 90s" or "@every 1h30m"')
+        raise InvalidRequest.of(
+            "expression", expression, 'must be an interval in whole seconds, such as "@every 90s" or "@every 1h30m"'
+        )
     return every_ms
 
 
@@ -260,8 +267,8 @@ def _names() -> tuple[str, ...]:
 def _zone(name: str) -> ZoneInfo:
     if name not in _names():
         meant = _meant_zone(name)
-        hint = f": did you mean {meant!r}?" if meant else ' of the IANA database, such as "Europe/Berlin" or "UTC"'
-        raise InvalidRequest.of("tz", name, f"must be a time zone{hint}")
+        hint = f". Did you mean {meant!r}?" if meant else ', such as "Europe/Berlin" or "UTC"'
+        raise InvalidRequest.of("tz", name, f"must be an IANA time zone{hint}")
     from zoneinfo import ZoneInfo
 
     with _tzdata().joinpath("zoneinfo", *name.split("/")).open("rb") as file:

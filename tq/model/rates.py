@@ -16,7 +16,7 @@ from tq.errors import InvalidRequest
 _UNITS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 _TEXT: Final = re.compile(r"([0-9]{1,9})/([0-9]{0,9})(ms|s|min|m|h|d)(?: burst ([0-9]{1,9}))?")
 _NS: Final = 1_000_000  # a ms
-BOUND: Final = "a rate as 100/s, 5/m, 1/10s or 100/s burst 20"
+BOUND: Final = "a rate such as 100/s, 5/m, 1/10s or 100/s burst 20"
 
 
 class Rate(NamedTuple):
@@ -62,7 +62,9 @@ def parse(field: str, text: Any) -> Rate:
         raise InvalidRequest.of(field, text, f"must be {BOUND}")
     starts, per_ms = int(found[1]), int(found[2] or 1) * _UNITS[found[3]]
     if not (1 <= starts <= limits.RATE_STARTS_MAX and 1 <= per_ms <= limits.RATE_PER_MS_MAX):
-        raise InvalidRequest.of(field, text, f"must be 1 to {limits.RATE_STARTS_MAX:,} starts, in 1 ms to 366 d")
+        raise InvalidRequest.of(
+            field, text, f"must allow 1 to {limits.RATE_STARTS_MAX:,} tasks in a period of 1 ms to 366 days"
+        )
     burst = int(found[4]) if found[4] else _burst(starts, per_ms)
     if not 1 <= burst <= limits.RATE_STARTS_MAX:
         raise InvalidRequest.of(field, text, f"must have a burst of 1 to {limits.RATE_STARTS_MAX:,}")

@@ -130,7 +130,7 @@ def read(row: bytes) -> Step:
         kind = Kind(kind)
         return Step(kind, key, name, ms, **dict(zip(_FIELDS[kind], rest, strict=False)))
     except (TypeError, ValueError) as error:
-        raise ValueError(f"not a row of what a task remembers: {error}") from error
+        raise ValueError(f"not a valid step record: {error}") from error
 
 
 _SEEN = (Kind.ERROR, Kind.CUT)

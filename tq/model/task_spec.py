@@ -107,7 +107,7 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         else:
             fields, rest = _with_options(raw, format_)
     except ValueError as error:
-        raise InvalidRequest(f"spec is not a task: {error}", detail={"field": "spec"}) from error
+        raise InvalidRequest(f"the task spec is malformed: {error}", detail={"field": "spec"}) from error
     count = len(fields)
     if count == 5:
         task_id, name, payload, queue, priority = fields
@@ -118,17 +118,19 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         task_id, name, payload, queue = fields
         priority = limits.PRIORITY_DEFAULT
     else:
-        raise InvalidRequest.of("spec", f"an array of {count}", "[id, type, payload, queue, priority, options]")
+        raise InvalidRequest.of("spec", f"an array of {count}", "must be [id, type, payload, queue, priority, options]")
     if type(task_id) is not bytes or len(task_id) != limits.ID_BYTES:
-        raise InvalidRequest.of("id", task_id, f"{limits.ID_BYTES} bytes")
+        raise InvalidRequest.of("id", task_id, f"must be {limits.ID_BYTES} bytes")
     if not _is_name_text(name):
         check_name("type", name)
     if type(payload) is not bytes:
-        raise InvalidRequest.of("payload", payload, "a byte string")
+        raise InvalidRequest.of("payload", payload, "must be a byte string")
     if not _is_name_text(queue):
         check_name("queue", queue)
     if not _is_priority(priority):
-        raise InvalidRequest.of("priority", priority, f"a whole number {limits.PRIORITY_MIN} .. {limits.PRIORITY_MAX}")
+        raise InvalidRequest.of(
+            "priority", priority, f"must be an integer from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
+        )
     if len(payload) > limits.PAYLOAD_BYTES_MAX:
         raise _too_large("payload", len(payload), limits.PAYLOAD_BYTES_MAX)
     return _new(Spec, (task_id, name, payload, queue, priority, *rest))
@@ -256,7 +258,7 @@ def check_name(field: str, value: object, chars_max: int = limits.NAME_CHARS_MAX
     """A name as types, queues, workers and tags have: not empty, no control characters, no space at the ends."""
     text = _check_text(field, value, chars_max)
     if not _is_name(text):
-        raise InvalidRequest.of(field, value, "no white space at the ends")
+        raise InvalidRequest.of(field, value, "must not start or end with whitespace")
     return text
 
 
@@ -275,26 +277,26 @@ def _is_name(text: str) -> bool:
 
 def _check_text(field: str, value: object, chars_max: int) -> str:
     if type(value) is not str or not 0 < len(value) <= chars_max:
-        raise InvalidRequest.of(field, value, f"text of 1 .. {chars_max} characters")
+        raise InvalidRequest.of(field, value, f"must be a string of 1 to {chars_max} characters")
     if _CONTROLS.search(value) is not None:
-        raise InvalidRequest.of(field, value, "no control characters")
+        raise InvalidRequest.of(field, value, "must not contain control characters")
     return value
 
 
 def _too_large(field: str, size: int, bound: int) -> PayloadTooLarge:
     detail = {"field": field, "value": size, "bound": bound}
-    return PayloadTooLarge(f"{field} has {size:,} bytes: at most {bound:,}", detail=detail)
+    return PayloadTooLarge(f"{field} has {size:,} bytes, which exceeds the limit of {bound:,}", detail=detail)
 
 
 # ---- options ---------------------------------------------------------------------------------------
 
 
 def _whole(field: str, least: int, most: int) -> Callable[[Any], int]:
-    bound = f"a whole number {least} .. {most}"
+    bound = f"must be between {least} and {most}"
 
     def check(value: Any) -> int:
         if type(value) is not int or not least <= value <= most:
-            raise InvalidRequest.of(field, value, bound)
+            raise InvalidRequest.of(field, value, bound if type(value) is int else "must be an integer")
         return value
 
     return check
@@ -316,56 +318,60 @@ _RETRY_FIELDS = (
 def check_retry(value: Any) -> Retry:
     """The five numbers of option RETRY. Raises InvalidRequest, naming the one that is wrong."""
     if type(value) is not list or len(value) != len(_RETRY_FIELDS):
-        raise InvalidRequest.of("retry", value, "[attempts_max, base_ms, factor_milli, cap_ms, jitter_milli]")
+        raise InvalidRequest.of("retry", value, "must be [attempts_max, base_ms, factor_milli, cap_ms, jitter_milli]")
     return Retry(*[check(item) for check, item in zip(_RETRY_FIELDS, value, strict=True)])
 
 
 def _check_unique(value: Any) -> tuple[str, int]:
     if type(value) is not list or len(value) != 2:
-        raise InvalidRequest.of("unique", value, "[key, during]")
+        raise InvalidRequest.of("unique", value, "must be [key, during]")
     key, during = value
     if type(during) is not int or during not in (UNIQUE_PENDING, UNIQUE_RUNNING):
-        raise InvalidRequest.of("unique.during", during, f"{UNIQUE_PENDING} or {UNIQUE_RUNNING}")
+        raise InvalidRequest.of("unique.during", during, f"must be {UNIQUE_PENDING} or {UNIQUE_RUNNING}")
     return _check_text("unique.key", key, limits.KEY_CHARS_MAX), during
 
 
 def _check_tags(value: Any) -> tuple[str, ...]:
     if type(value) is not list or len(value) > limits.TAGS_MAX:
-        raise InvalidRequest.of("tags", value, f"an array of at most {limits.TAGS_MAX}")
+        raise InvalidRequest.of("tags", value, f"must be a list of at most {limits.TAGS_MAX} tags")
     tags = tuple([check_name("tags", tag, limits.TAG_CHARS_MAX) for tag in value])
     if len(set(tags)) != len(tags):
-        raise InvalidRequest.of("tags", value, "no two alike")
+        raise InvalidRequest.of("tags", value, "must not contain duplicates")
     return tags
 
 
 def _check_depends_on(value: Any) -> tuple[tuple[bytes, int], ...]:
     if type(value) is not list or len(value) > limits.DEPENDS_ON_MAX:
-        raise InvalidRequest.of("depends_on", value, f"an array of at most {limits.DEPENDS_ON_MAX:,}")
+        raise InvalidRequest.of(
+            "depends_on", value, f"must be a list of at most {limits.DEPENDS_ON_MAX:,} dependencies"
+        )
     edges = []
     for edge in value:
         if type(edge) is not list or not 2 <= len(edge) <= 3:
-            raise InvalidRequest.of("depends_on", edge, "[id, on] each")
+            raise InvalidRequest.of("depends_on", edge, "each item must be [id, on]")
         id, on, *of = edge
         if type(id) is not bytes or len(id) != limits.ID_BYTES:
-            raise InvalidRequest.of("depends_on.id", id, f"{limits.ID_BYTES} bytes")
+            raise InvalidRequest.of("depends_on.id", id, f"must be {limits.ID_BYTES} bytes")
         if type(on) is not int or not ON_SUCCESS <= on <= ON_DONE:
-            raise InvalidRequest.of("depends_on.on", on, f"{ON_SUCCESS}, {ON_FAILURE} or {ON_DONE}")
+            raise InvalidRequest.of("depends_on.on", on, f"must be {ON_SUCCESS}, {ON_FAILURE} or {ON_DONE}")
         if of and (type(of[0]) is not int or of[0] not in (OF_TASK, OF_GROUP)):
-            raise InvalidRequest.of("depends_on.of", of[0], f"{OF_TASK} or {OF_GROUP}")
+            raise InvalidRequest.of("depends_on.of", of[0], f"must be {OF_TASK} or {OF_GROUP}")
         edges.append((id, on))
     if len(set(edges)) < len(edges):
-        raise InvalidRequest.of("depends_on", f"{len(edges)} with twins", "no two alike")
+        raise InvalidRequest.of("depends_on", f"a list of {len(edges)}", "must not contain duplicates")
     return tuple(sorted(edges))
 
 
 def _check_inputs(value: Any) -> Inputs:
     if type(value) is not list or len(value) > limits.INPUTS_MAX:
-        raise InvalidRequest.of("inputs", value, f"an array of at most {limits.INPUTS_MAX:,}")
+        raise InvalidRequest.of("inputs", value, f"must be a list of at most {limits.INPUTS_MAX:,} inputs")
     for one in value:
         if type(one) is not list or len(one) != 2 or type(one[0]) is not bytes or type(one[1]) is not str:
-            raise InvalidRequest.of("inputs", one, "[id, text] each")
+            raise InvalidRequest.of("inputs", one, "each item must be [id, parameter name]")
         if len(one[1]) > limits.NAME_CHARS_MAX:
-            raise InvalidRequest.of("inputs", one[1], f"text of at most {limits.NAME_CHARS_MAX} characters")
+            raise InvalidRequest.of(
+                "inputs", one[1], f"a parameter name must have at most {limits.NAME_CHARS_MAX} characters"
+            )
     return tuple([(id, to) for id, to in value])
 
 
@@ -374,7 +380,9 @@ def _check_concurrency_key(value: Any) -> tuple[str, int]:
     if most is None:
         return key, 0
     if type(most) is not int or not 1 <= most <= limits.CONCURRENCY_MAX:
-        raise InvalidRequest.of("concurrency_key", most, f"tasks at once, 1 .. {limits.CONCURRENCY_MAX}")
+        raise InvalidRequest.of(
+            "concurrency_key", most, f"the limit must be an integer from 1 to {limits.CONCURRENCY_MAX}"
+        )
     return key, most
 
 
@@ -388,13 +396,13 @@ def _key_with(field: str, value: Any) -> tuple[str, Any]:
     if type(value) is not list:
         value = [value, None]
     if len(value) != 2:
-        raise InvalidRequest.of(field, value, "text, or [text, limit]")
+        raise InvalidRequest.of(field, value, "must be a key or [key, limit]")
     return _check_text(field, value[0], limits.KEY_CHARS_MAX), value[1]
 
 
 def _check_debounce(value: Any) -> tuple[str, int, int]:
     if type(value) is not list or len(value) != 3:
-        raise InvalidRequest.of("debounce", value, "[key, wait_ms, at_most_ms]")
+        raise InvalidRequest.of("debounce", value, "must be [key, wait_ms, at_most_ms]")
     key, wait_ms, at_most_ms = value
     checks = (
         _whole("debounce.wait_ms", 1, limits.DURATION_MS_MAX),
@@ -405,13 +413,13 @@ def _check_debounce(value: Any) -> tuple[str, int, int]:
 
 def _check_promise(value: Any) -> bool:
     if type(value) is not bool:
-        raise InvalidRequest.of("promise", value, "true or false")
+        raise InvalidRequest.of("promise", value, "must be true or false")
     return value
 
 
 def _check_id(value: Any) -> bytes:
     if type(value) is not bytes or len(value) != limits.ID_BYTES:
-        raise InvalidRequest.of("kept_for", value, f"{limits.ID_BYTES} bytes")
+        raise InvalidRequest.of("kept_for", value, f"must be {limits.ID_BYTES} bytes")
     return value
 
 
@@ -421,12 +429,12 @@ def _pack_key(value: tuple[str, Any]) -> Any:
 
 def _check_headers(value: Any) -> tuple[tuple[str, str], ...]:
     if type(value) is not dict:
-        raise InvalidRequest.of("headers", value, "a map of text to text")
+        raise InvalidRequest.of("headers", value, "must be a map of strings to strings")
     size = 0
     for name, text in value.items():
         check_name("headers", name)
         if type(text) is not str:
-            raise InvalidRequest.of(f"headers[{name!r}]", text, "text")
+            raise InvalidRequest.of(f"headers[{name!r}]", text, "must be a string")
         size += len(name.encode()) + len(text.encode())
     if size > limits.HEADERS_BYTES_MAX:
         raise _too_large("headers", size, limits.HEADERS_BYTES_MAX)
@@ -490,33 +498,48 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
     for at in range(0, len(pairs), 2):
         number, value = pairs[at], pairs[at + 1]
         if type(number) is not int:
-            raise InvalidRequest.of("options", number, "numbers as keys")
+            raise InvalidRequest.of("options", number, "each key must be an option number")
         found = _SLOTS.get(number)
         if found is None or (format_ is not None and SINCE.get(number, 1) > format_):
             name = _RESERVED.get(number)
             if name is None:
-                raise Unsupported(f"option {number} is not known", detail={"field": "options", "value": number})
-            raise Unsupported(f"{name} is not supported yet", detail={"field": name})
+                raise Unsupported(
+                    f"task option {number} is not known to this version of tq",
+                    detail={"field": "options", "value": number},
+                )
+            raise Unsupported(
+                f"{name} is not supported yet. Upgrade all nodes of the cluster to use it", detail={"field": name}
+            )
         if number in seen:
-            raise InvalidRequest.of("options", number, "each number once")
+            raise InvalidRequest.of("options", number, "each option may appear only once")
         seen.add(number)
         slot, check = found
         rest[slot] = check(value)
     if Option.DELAY_MS in seen and Option.NOT_BEFORE_MS in seen:
-        raise InvalidRequest.of("not_before_ms", "given beside delay_ms", "one of the two")
+        raise InvalidRequest.of(
+            "not_before_ms", rest[_SLOTS[Option.NOT_BEFORE_MS][0]], "cannot be combined with a delay"
+        )
     if Option.DEBOUNCE in seen and seen & _OTHER_WAITS:
-        raise InvalidRequest.of("debounce", "given beside a delay, a dependency or a unique key", "alone")
+        raise InvalidRequest.of(
+            "debounce",
+            rest[_SLOTS[Option.DEBOUNCE][0]],
+            "cannot be combined with a delay, a dependency or a unique key",
+        )
     if Option.UNIQUE_MS in seen and Option.UNIQUE not in seen:
-        raise InvalidRequest.of("unique_ms", "given without unique", "the time of a key")
+        raise InvalidRequest.of("unique_ms", rest[_SLOTS[Option.UNIQUE_MS][0]], "requires a unique key")
     if rest[_SLOTS[Option.PROMISE][0]] and seen & _OF_RUNS:
-        raise InvalidRequest.of("promise", "given beside a delay, a dependency or a limit", "alone: nobody runs it")
+        raise InvalidRequest.of(
+            "promise",
+            True,
+            "cannot be combined with a delay, a dependency or a limit, because no worker runs a promise",
+        )
     if Option.INPUTS in seen:
         edges: Any = rest[_SLOTS[Option.DEPENDS_ON][0]]
         inputs: Any = rest[_SLOTS[Option.INPUTS][0]]
         parents = {edge[0] for edge in edges}
         for id, _to in inputs:
             if id not in parents:
-                raise InvalidRequest.of("inputs.id", id, "one of those in depends_on")
+                raise InvalidRequest.of("inputs.id", id, "must also be listed in depends_on")
     return tuple(rest)
 
 
@@ -530,14 +553,14 @@ _ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 def _head(raw: bytes, at: int) -> tuple[int, int, int]:
     """Major type and argument of the item at ``at``, and where its content begins."""
     if at >= len(raw):
-        raise ValueError("it ends early")
+        raise ValueError("the data is truncated")
     major, low = raw[at] >> 5, raw[at] & 31
     at += 1
     if low < 24:
         return major, low, at
     end = at + _ARGUMENT_BYTES.get(low, len(raw))
     if end > len(raw):
-        raise ValueError("it ends early, or has an indefinite length")
+        raise ValueError("the data is truncated or has an indefinite length")
     return major, int.from_bytes(raw[at:end]), end
 
 
@@ -575,7 +598,7 @@ def _pairs(options: bytes) -> list[Any]:
         return []
     major, argument, at = _head(options, 0)
     if major != _MAP or argument > len(Option):
-        raise ValueError(f"options are not a map of at most {len(Option)}")
+        raise ValueError(f"the options are not a map of at most {len(Option)} entries")
     pairs: list[Any] = loads_shaped(bytes((0x98, 2 * argument)) + options[at:])
     return pairs
 
@@ -653,26 +676,26 @@ def _read_by_hand(raw: bytes) -> tuple[list[Any], bytes]:
     """The fields of an array with any kind of head, and the bytes of its options."""
     major, count, at = _head(raw, 0)
     if major != _ARRAY or not 3 <= count <= 6:
-        raise ValueError("it is not an array of 3 to 6")
+        raise ValueError("expected an array of 3 to 6 items")
     fields: list[Any] = []
     for field, expected in _FIELDS[:count]:
         major, argument, at = _head(raw, at)
         if major != expected:
-            raise InvalidRequest.of(field, f"of CBOR's major type {major}", f"of major type {expected}")
+            raise InvalidRequest.of(field, f"CBOR major type {major}", f"must have major type {expected}")
         if major == _UNSIGNED:
             fields.append(argument)
             continue
         end = at + argument
         if end > len(raw):
-            raise ValueError("it ends early")
+            raise ValueError("the data is truncated")
         fields.append(raw[at:end] if major == _BYTES else raw[at:end].decode())
         at = end
     if count < 6:
         if at != len(raw):
-            raise ValueError("it goes on behind its end")
+            raise ValueError("there is more data after the last field")
         return fields, b""
     if at == len(raw):
-        raise ValueError("it ends early")
+        raise ValueError("the data is truncated")
     return fields, raw[at:]
 
 

@@ -143,7 +143,7 @@ def _render(_logger: Any, _method: str, values: Values) -> Line:
 
 def write(values: Mapping[str, Any]) -> None:
     """Render a line and write it to the log."""
-    assert _Chosen.lines is not None, "configure must be called first"
+    assert _Chosen.lines is not None, "log_setup.configure must be called first"
     _Chosen.lines.write(f"{rendered(values)}\n")
 
 
@@ -219,11 +219,11 @@ class Lines:
             while rest:
                 taken = self._raw.write(rest)
                 if not taken:
-                    raise BlockingIOError("the stream takes nothing now")
+                    raise BlockingIOError("the log stream is not accepting data")
                 rest = rest[taken:]
 
     def _told(self) -> str:
-        event = "lines of the log could not be written"
+        event = "log lines could not be written"
         if self._format == "json":
             return json.dumps({"event": event, "level": "warning", "lost": self.lost}) + "\n"
         return f"[warning] {event} lost={self.lost}\n"
@@ -284,7 +284,7 @@ def only_json() -> None:
 
     def uncaught(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> None:
         if not issubclass(kind, SystemExit):
-            log.error("nobody caught an error", exc_info=(kind, error, trace))
+            log.error("uncaught exception", exc_info=(kind, error, trace))
 
     sys.excepthook = uncaught
     threading.excepthook = lambda found: uncaught(found.exc_type, found.exc_value, found.exc_traceback)

@@ -21,9 +21,9 @@ def near_work(workers: Iterable[Worker], type: str) -> str:
     found = list(workers)
     from_queues = sorted({name for worker in found if type in worker.types for name in worker.queues})
     if from_queues:
-        return f"workers that run {type} take it from queue {', '.join(from_queues)}"
+        return f"the workers that can run {type} only serve these queues: {', '.join(from_queues)}"
     near = near_types(type, sorted({name for worker in found for name in worker.types}))
-    return f"workers run {' and '.join(near)}: did you mean that?" if near else ""
+    return f"did you mean the task type {' or '.join(near)}?" if near else ""
 
 
 def near_types(type: str, names: list[str]) -> list[str]:

@@ -39,10 +39,10 @@ def text_of(data: bytes) -> str:
         text = data.decode("utf-16" if data.startswith(UTF_16) else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"it is not UTF-8 text (line {line}): save it as UTF-8") from None
+        raise ValueError(f"line {line} is not valid UTF-8. Save the file as UTF-8") from None
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
-        raise ValueError(f"it has a NUL character in line {line}: save it as UTF-8 text")
+        raise ValueError(f"line {line} contains a NUL character. Save the file as UTF-8")
     return text
 
 

@@ -86,7 +86,7 @@ _thread: Final = _Thread()
 
 
 def install() -> None:
-    assert logging.lastResort is not None, "logs.configure must be called first"
+    assert logging.lastResort is not None, "log_setup.configure must be called first"
     logging.lastResort.addFilter(_is_not_being_delivered)
     _patch()
 
@@ -184,7 +184,7 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
     if values is not None:  # Attributes that a handler's filter added are meant for that handler's format.
         values = {name: value for name, value in values.items() if name in vars(original) or name not in vars(record)}
     if not any(map(_may_reach_console, delivery.handlers)):
-        assert logging.lastResort is not None, "logs.configure must be called first"
+        assert logging.lastResort is not None, "log_setup.configure must be called first"
         if values is None:
             logging.lastResort.handle(record)  # `logging` reports the arguments that do not fit.
         elif Listener.admit(values):
