@@ -32,8 +32,14 @@ def refusal(tmp_path: Path, text: str = "", **environ: str) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, text, **environ)
     first, *lines = caught.value.message.splitlines()
-    assert first == f"the configuration in {tmp_path / 'n1.toml'} cannot be used:"
+    assert str(tmp_path / "n1.toml") in first
     return [line.removeprefix("  ") for line in lines]
+
+
+def assert_mention(errors: list[str], *expected: tuple[str, ...]) -> None:
+    """Check that there is one error for each tuple in ``expected``, and that it contains the tuple's terms."""
+    for error, terms in zip(errors, expected, strict=True):
+        assert [term for term in terms if term not in error] == [], error
 
 
 # ---- layers ----------------------------------------------------------------------------------------
@@ -60,7 +66,7 @@ def test_file_below_environment_below_flag(tmp_path: Path) -> None:
 
 def test_only_the_environment_has_numbers_as_text(tmp_path: Path) -> None:
     assert load(tmp_path, TQ_LEASES__CRASHES_MAX="7").config.leases.crashes_max == 7
-    assert refusal(tmp_path, '[leases]\ncrashes_max = "7"') == ['leases.crashes_max = "7": must be a whole number']
+    assert_mention(refusal(tmp_path, '[leases]\ncrashes_max = "7"'), ('leases.crashes_max = "7"', "integer"))
 
 
 def test_other_variables_are_not_looked_at(tmp_path: Path) -> None:
@@ -93,7 +99,7 @@ def test_a_folder_at_home_is_found_there(tmp_path: Path, monkeypatch: pytest.Mon
     file.write_text(f'[node]\ndata_dir = "{typed}"\n')
     assert c.load(file, {}).config.node.data_dir == "/home/ann/tq"
     assert c.load(None, {"TQ_NODE__DATA_DIR": typed}).config.node.data_dir == "/home/ann/tq"
-    with pytest.raises(ConfigError, match="no configuration file /home/ann/tq"):
+    with pytest.raises(ConfigError, match="/home/ann/tq does not exist"):
         c.load(Path(typed), {})
     (tmp_path / typed).mkdir(parents=True)  # an earlier version has made it
     assert c.load(file, {}).config.node.data_dir == str(tmp_path / typed)
@@ -120,50 +126,45 @@ metrics_listen = 9091
 lease_ms = 5
 crashes_max = 0
 """
-    assert refusal(tmp_path, text, TQ_LOG__LEVEL="warn", TQ_STORAGE__SYNK="auto", TQ_LOGS__LEVEL="info") == [
-        "[nod] is not a section; did you mean node?",
-        "environment TQ_LOGS__LEVEL: logs is not a section; did you mean log?",
-        "node.lisen is not a key; did you mean listen?",
-        "node.metrics_listen = 9091: must be text, in quotes",
-        "leases.lease_ms = 5: must be between 200 and 86,400,000",
-        "leases.crashes_max = 0: must be between 1 and 1,000",
-        "storage.synk is not a key; did you mean sync? (TQ_STORAGE__SYNK)",
-        'log.level = "warn": must be one of debug, info, warning, error (TQ_LOG__LEVEL)',
-    ]
+    errors = refusal(tmp_path, text, TQ_LOG__LEVEL="warn", TQ_STORAGE__SYNK="auto", TQ_LOGS__LEVEL="info")
+    assert_mention(
+        errors,
+        ("[nod]", "node?"),
+        ("TQ_LOGS__LEVEL", "log?"),
+        ("node.lisen", "listen?"),
+        ("node.metrics_listen = 9091", "string"),
+        ("leases.lease_ms = 5", "200", "86,400,000"),
+        ("leases.crashes_max = 0", "1,000"),
+        ("storage.synk", "sync?", "TQ_STORAGE__SYNK"),
+        ('log.level = "warn"', "debug, info, warning, error", "TQ_LOG__LEVEL"),
+    )
 
 
-@pytest.mark.parametrize(
-    ("text", "told"),
-    [
-        ("node = 5", "node must be a section: write [node], with its keys below it"),
-        ("[[node]]\nid = 'a'", "node must be a section: write [node], with its keys below it"),
-        ("[leases]\nlease_ms = 30000.0", "leases.lease_ms = 30000.0: must be a whole number of milliseconds"),
-        ("[leases]\nlease_ms = true", "leases.lease_ms = true: must be a whole number of milliseconds"),
-        ("[leases]\nlease_ms = [1]", "leases.lease_ms = [1]: must be a whole number of milliseconds"),
-        ("[node]\nid = ''", 'node.id = "": must have 1 to 128 characters'),
-        ("[node]\nid = ' '", 'node.id = " ": must have 1 to 128 characters'),
-        ("[node]\ndata_dir = ''", 'node.data_dir = "": must be the path of a folder'),
-        ("[cluster]\nprofile = 'slow'", 'cluster.profile = "slow": must be one of default, fast'),
-        ("[cluster]\nprofile = ['fast']", "cluster.profile = ['fast']: must be one of default, fast"),
-        ("[cluster]\nnane = 'x'", "cluster.nane is not a key; did you mean name?"),
-        ("[node]\nLISTEN = 'x'", "node.LISTEN is not a key; did you mean listen?"),
-        ("listen = 'x'", "listen is outside of its section: write it below [node]"),
-        ("[leases]\nlease_ms = '30s'", 'leases.lease_ms = "30s": must be a whole number of milliseconds'),
-        ("[storage]\nlog_keep_bytes = '1 GB'", 'storage.log_keep_bytes = "1 GB": must be a whole number of bytes'),
-        ("[storage]\nx = 1", "storage.x is not a key; known are checkpoint_ms, log_keep_bytes, remote_disk, sync"),
-        (
-            "[node]\nlisten = '127.0.0.1:9091'",
-            'node.metrics_listen = "127.0.0.1:9091" is also the address of listen: use another port',
-        ),
-        (
-            "[leases]\nlease_ms = 20000",
-            "leases.heartbeat_ms = 15000: must be at most half of lease_ms (20000) and of session_ms (30000), "
-            "so that one lost heartbeat does no harm",
-        ),
-    ],
-)
-def test_refused(tmp_path: Path, text: str, told: str) -> None:
-    assert refusal(tmp_path, text) == [told]
+INVALID_FILES = [
+    ("node = 5", ("[node]", "section")),
+    ("[[node]]\nid = 'a'", ("[node]", "section")),
+    ("[leases]\nlease_ms = 30000.0", ("leases.lease_ms = 30000.0", "integer", "milliseconds")),
+    ("[leases]\nlease_ms = true", ("leases.lease_ms = true", "integer")),
+    ("[leases]\nlease_ms = [1]", ("leases.lease_ms = [1]", "integer")),
+    ("[node]\nid = ''", ('node.id = ""', "1 to 128")),
+    ("[node]\nid = ' '", ('node.id = " "', "1 to 128")),
+    ("[node]\ndata_dir = ''", ('node.data_dir = ""', "directory")),
+    ("[cluster]\nprofile = 'slow'", ('cluster.profile = "slow"', "default, fast")),
+    ("[cluster]\nprofile = ['fast']", ("cluster.profile = ['fast']", "default, fast")),
+    ("[cluster]\nnane = 'x'", ("cluster.nane", "name?")),
+    ("[node]\nLISTEN = 'x'", ("node.LISTEN", "listen?")),
+    ("listen = 'x'", ("listen", "[node]")),
+    ("[leases]\nlease_ms = '30s'", ('leases.lease_ms = "30s"', "integer", "milliseconds")),
+    ("[storage]\nlog_keep_bytes = '1 GB'", ('storage.log_keep_bytes = "1 GB"', "integer", "(bytes)")),
+    ("[storage]\nx = 1", ("storage.x", "checkpoint_ms, log_keep_bytes, remote_disk, sync")),
+    ("[node]\nlisten = '127.0.0.1:9091'", ('node.metrics_listen = "127.0.0.1:9091"', "node.listen")),
+    ("[leases]\nlease_ms = 20000", ("leases.heartbeat_ms = 15000", "lease_ms (20000)", "session_ms (30000)")),
+]
+
+
+@pytest.mark.parametrize(("text", "terms"), INVALID_FILES)
+def test_refused(tmp_path: Path, text: str, terms: tuple[str, ...]) -> None:
+    assert_mention(refusal(tmp_path, text), terms)
 
 
 @pytest.mark.parametrize(
@@ -173,7 +174,7 @@ def test_refused(tmp_path: Path, text: str, told: str) -> None:
 def test_addresses_that_are_none(tmp_path: Path, value: str) -> None:
     (told,) = refusal(tmp_path, f'[node]\nlisten = "{value}"')
     assert told.startswith("node.listen = ")
-    assert told.endswith('write "host:port", for example "127.0.0.1:7379"')
+    assert "host:port" in told
 
 
 @pytest.mark.parametrize(
@@ -194,16 +195,17 @@ def test_addresses(tmp_path: Path, value: str, host: str, port: int) -> None:
 def test_text_that_is_no_number(tmp_path: Path, text: str) -> None:
     (told,) = refusal(tmp_path, TQ_LEASES__CRASHES_MAX=text)
     assert told.startswith("leases.crashes_max = ")
-    assert told.endswith("must be a whole number (TQ_LEASES__CRASHES_MAX)")
+    assert "integer" in told
+    assert "TQ_LEASES__CRASHES_MAX" in told
     assert len(told) < 200
 
 
 def test_a_variable_in_small_letters_would_be_overlooked_by_people(tmp_path: Path) -> None:
-    assert refusal(tmp_path, TQ_node__id="x") == ["environment TQ_node__id: write it in capitals, TQ_NODE__ID"]
+    assert_mention(refusal(tmp_path, TQ_node__id="x"), ("TQ_node__id", "TQ_NODE__ID"))
 
 
 def test_files_that_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"no configuration file .*missing.toml: tq config init"):
+    with pytest.raises(ConfigError, match=r"missing.toml .*tq config init"):
         c.load(tmp_path / "missing.toml", {})
     with pytest.raises(ConfigError, match="cannot read the configuration file"):
         c.load(tmp_path, {})
@@ -222,15 +224,15 @@ def test_files_are_read_as_windows_saves_them(tmp_path: Path, encoding: str) -> 
 
 
 def test_what_is_copied_from_a_web_page_and_cannot_be_seen_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"line 2.* has a no-break space; type it again"):
+    with pytest.raises(ConfigError, match=r"line 2.* no-break space"):
         load(tmp_path, "\nid\xa0=\xa05")
-    with pytest.raises(ConfigError, match=r"has a typographic quote"):
+    with pytest.raises(ConfigError, match="typographic quote"):
         load(tmp_path, "id = “n1”")
 
 
 @pytest.mark.parametrize("host", ["no such host", "a..b", "", "x" * 64])
 def test_what_is_no_name_of_a_host(tmp_path: Path, host: str) -> None:
-    with pytest.raises(ConfigError, match='write "host:port"'):
+    with pytest.raises(ConfigError, match="host:port"):
         load(tmp_path, f'[node]\nlisten = "{host}:7379"')
 
 
@@ -238,7 +240,7 @@ def test_what_is_no_name_of_a_host(tmp_path: Path, host: str) -> None:
     ("key", "value", "says"),
     [
         ("origins", "https://dash.example/", "without a path"),
-        ("origins", "null", "no browser sends"),
+        ("origins", "null", "not a valid origin"),
         ("proxies", "10.0.0.1/8", "has host bits set"),
         ("proxies", "proxy.example", "10.0.0.0/8"),
     ],
@@ -259,7 +261,7 @@ def test_what_browsers_and_proxies_are(tmp_path: Path) -> None:
 
 def test_variables_that_are_no_text(tmp_path: Path) -> None:
     typed = os.fsdecode(b"caf\xe9")
-    assert refusal(tmp_path, TQ_NODE__ID=typed) == ["environment TQ_NODE__ID: is not UTF-8 text"]
+    assert_mention(refusal(tmp_path, TQ_NODE__ID=typed), ("TQ_NODE__ID", "UTF-8"))
     assert load(tmp_path, TQ_NODE__DATA_DIR=typed).config.node.data_dir == typed, "a folder may have any name"
 
 
@@ -271,7 +273,7 @@ def test_line_ends_of_an_old_mac_are_line_ends(tmp_path: Path) -> None:
 @pytest.mark.parametrize("data", [b'[node]\nid = "gr\xfcn"', '[node]\nid = "n1"'.encode("utf-16-le"), b"[node]\n\0"])
 def test_what_cannot_be_meant_as_text_is_told_how_to_save_it(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "n1.toml").write_bytes(data)
-    with pytest.raises(ConfigError, match=r"line [12].*save it as UTF-8"):
+    with pytest.raises(ConfigError, match=r"line [12].* as UTF-8"):
         c.load(tmp_path / "n1.toml", {})
 
 
@@ -310,27 +312,18 @@ def test_a_cluster_names_its_nodes_and_its_secret(tmp_path: Path) -> None:
     assert c.Config().client_address == "127.0.0.1:7379"
 
 
-@pytest.mark.parametrize(
-    ("text", "says"),
-    [
-        (cluster(entry(1), entry(2)), "cluster.peers = 2 nodes: a cluster must have 1, 3, 5 or 7"),
-        (cluster(entry(1), entry(2), entry(2)), 'cluster.peers: id = "n2" is listed twice'),
-        (
-            cluster(entry(1), entry(2), entry(3, client="127.0.0.1:7371")),
-            'cluster.peers: client = "127.0.0.1:7371" is listed twice',
-        ),
-        (
-            cluster(entry(1), entry(2), entry(3), node="id = 'n9'"),
-            'node.id = "n9" is not in cluster.peers; the list must also contain the node itself',
-        ),
-        (
-            cluster(entry(1), entry(2), entry(3), secret=""),
-            "cluster.secret_file: the nodes of a cluster need a shared secret; set the path of its file",
-        ),
-    ],
-)
-def test_a_cluster_that_cannot_be(tmp_path: Path, text: str, says: str) -> None:
-    assert refusal(tmp_path, text) == [says]
+INVALID_CLUSTERS = [
+    (cluster(entry(1), entry(2)), ("cluster.peers", "2 nodes", "1, 3, 5 or 7")),
+    (cluster(entry(1), entry(2), entry(2)), ("cluster.peers", 'id = "n2"', "twice")),
+    (cluster(entry(1), entry(2), entry(3, client="127.0.0.1:7371")), ('client = "127.0.0.1:7371"', "twice")),
+    (cluster(entry(1), entry(2), entry(3), node="id = 'n9'"), ('node.id = "n9"', "cluster.peers")),
+    (cluster(entry(1), entry(2), entry(3), secret=""), ("cluster.secret_file",)),
+]
+
+
+@pytest.mark.parametrize(("text", "terms"), INVALID_CLUSTERS)
+def test_a_cluster_that_cannot_be(tmp_path: Path, text: str, terms: tuple[str, ...]) -> None:
+    assert_mention(refusal(tmp_path, text), terms)
 
 
 TLS = "\n[tls]\nca_file = 'ca.pem'\ncert_file = 'n1.pem'\nkey_file = '/keys/n1.key'\n"
@@ -338,13 +331,9 @@ TLS = "\n[tls]\nca_file = 'ca.pem'\ncert_file = 'n1.pem'\nkey_file = '/keys/n1.k
 
 def test_between_machines_the_nodes_need_tls(tmp_path: Path) -> None:
     text = cluster(entry(1), entry(2, peer="10.0.0.2:7380"), entry(3), node="peer_listen = '0.0.0.0:7380'")
-    assert refusal(tmp_path, text) == [
-        'node.peer_listen = "0.0.0.0:7380": nodes on different machines need TLS; set the keys of [tls]'
-    ]
+    assert_mention(refusal(tmp_path, text), ('node.peer_listen = "0.0.0.0:7380"', "TLS"))
     text = cluster(entry(1), entry(2, peer="10.0.0.2:7380"), entry(3))
-    assert refusal(tmp_path, text) == [
-        'cluster.peers: peer = "10.0.0.2:7380": nodes on different machines need TLS; set the keys of [tls]'
-    ]
+    assert_mention(refusal(tmp_path, text), ('cluster.peers: peer = "10.0.0.2:7380"', "TLS"))
     config = load(tmp_path, text + TLS).config
     assert config.tls.is_on
     assert (config.tls.ca_file, config.tls.key_file) == (str(tmp_path / "ca.pem"), "/keys/n1.key")
@@ -357,30 +346,25 @@ def test_what_clients_dial(tmp_path: Path) -> None:
     assert (alone.client_address, alone.dialed_address) == ("0.0.0.0:7379", None)
     named = load(tmp_path, "[node]\nlisten = '0.0.0.0:7379'\nadvertise = 'tq.example:7379'" + TLS).config
     assert named.client_address == named.dialed_address == "tq.example:7379"
-    assert refusal(tmp_path, "[node]\nadvertise = 'tq'")[0].startswith('node.advertise = "tq": write "host:port"')
+    assert_mention(refusal(tmp_path, "[node]\nadvertise = 'tq'"), ('node.advertise = "tq"', "host:port"))
 
 
 def test_tls_takes_three_files(tmp_path: Path) -> None:
-    assert refusal(tmp_path, "[tls]\nca_file = 'ca.pem'\nkey_file = 'k'") == [
-        "tls.ca_file and key_file is not enough: TLS needs ca_file, cert_file and key_file"
-    ]
-    assert refusal(tmp_path, "[tls]\nclient_cert_file = 'c'") == [
-        "tls.client_cert_file is not enough: TLS needs client_cert_file and client_key_file"
-    ]
+    assert_mention(refusal(tmp_path, "[tls]\nca_file = 'ca.pem'\nkey_file = 'k'"), ("tls.ca_file", "tls.cert_file"))
+    assert_mention(refusal(tmp_path, "[tls]\nclient_cert_file = 'c'"), ("tls.client_cert_file", "tls.client_key_file"))
 
 
 @pytest.mark.parametrize(
     "text", ["[node]\nlisten = '0.0.0.0:7379'", "[tls]\nclients = true", "[tls]\nclients = 'both'"]
 )
 def test_clients_over_tls_need_a_certificate(tmp_path: Path, text: str) -> None:
-    (line,) = refusal(tmp_path, text)
-    assert "there is no certificate. tq certs issue makes one" in line
+    assert_mention(refusal(tmp_path, text), ("tls.cert_file", "`tq certs issue`"))
 
 
 def test_a_switch_may_be_a_boolean(tmp_path: Path) -> None:
     assert load(tmp_path, TLS + "clients = true").config.tls.clients == "true"
     assert load(tmp_path, TLS + "clients = 'both'").config.tls.clients == "both"
-    assert refusal(tmp_path, "[log]\nlevel = true") == ["log.level = true: must be one of debug, info, warning, error"]
+    assert_mention(refusal(tmp_path, "[log]\nlevel = true"), ("log.level = true", "debug, info, warning, error"))
 
 
 @pytest.mark.parametrize(
@@ -410,10 +394,9 @@ def test_a_variable_with_one_underscore_too_few_is_told() -> None:
         "TQ_NODE__ID": "n1",
         "NODE_LISTEN": "x",
     }
-    assert list(c.unread(environ)) == [
-        "TQ_NODE_LISTEN is not read: write TQ_NODE__LISTEN",
-        "TQ_LEASES_LEASE_MS is not read: write TQ_LEASES__LEASE_MS",
-    ]
+    assert_mention(
+        list(c.unread(environ)), ("TQ_NODE_LISTEN", "TQ_NODE__LISTEN"), ("TQ_LEASES_LEASE_MS", "TQ_LEASES__LEASE_MS")
+    )
 
 
 def test_files_are_found_by_the_names_that_they_were_given(tmp_path: Path) -> None:

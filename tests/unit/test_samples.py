@@ -58,7 +58,7 @@ def test_compute() -> None:
 def test_fail() -> None:
     with pytest.raises(Failed, match="no luck"):
         fail(b"no luck", a_context())
-    with pytest.raises(Failed, match="asked to fail"):
+    with pytest.raises(Failed, match="intentional"):
         fail(b"", a_context())
     with pytest.raises(Fatal, match="for good"):
         fail(b"fatal: for good", a_context())

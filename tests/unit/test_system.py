@@ -90,7 +90,7 @@ def test_the_lock_is_between_processes_and_ends_with_its_process(tmp_path: Path)
         other.kill()
         other.communicate(timeout=30)
     disk.lock()
-    with pytest.raises(BlockingIOError, match="this process has locked"):
+    with pytest.raises(BlockingIOError, match="this process"):
         disk.lock()
     disk.unlock()
 

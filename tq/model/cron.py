@@ -195,9 +195,7 @@ def _fault_of_step(name: str, part: str) -> str | None:
     if step is None or step <= span:
         return None
     every = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
-    return (
-        f"{part!r} matches only {name} {(first or 0) + (name in _FROM_ONE)}, because the step exceeds the range{every}"
-    )
+    return f"{part!r} matches only the {name} {(first or 0) + (name in _FROM_ONE)}, because the step exceeds the range{every}"
 
 
 @lru_cache(maxsize=10_000)

@@ -43,7 +43,7 @@ def test_any_wrong_character_is_told(at):
 
 @pytest.mark.parametrize("text", ["", "secret", KEY.text[:-1], KEY.text + "0", KEY.text + " " + KEY.text, "tq_ä"])
 def test_what_is_no_key_is_told_without_saying_it(text):
-    with pytest.raises(InvalidRequest, match="not a tq key") as told:
+    with pytest.raises(InvalidRequest, match="malformed") as told:
         api_keys.parse(text)
     assert told.value.detail == {"field": "api_key"}
 

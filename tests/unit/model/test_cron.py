@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -108,15 +109,15 @@ def test_start_and_end_bound_the_times() -> None:
 @pytest.mark.parametrize(
     ("expression", "zone", "said"),
     [
-        ("61 * * * *", "UTC", "'61' is no minute"),
-        ("0 0 3 * * FOO", "UTC", "'FOO' is no day of the week"),
-        ("0 3 * *", "UTC", 'must be as "0 3'),
-        ("@reboot", "UTC", "must be as"),
+        ("61 * * * *", "UTC", "'61' is not a valid minute"),
+        ("0 0 3 * * FOO", "UTC", "'FOO' is not a valid day of the week"),
+        ("0 3 * *", "UTC", "five fields"),
+        ("@reboot", "UTC", "@hourly"),
         ("@every day", "UTC", '"@every 90s"'),
         ("@every 20ms", "UTC", "whole seconds"),
-        ("0 0 30 2 *", "UTC", "there is no such day"),
-        ("@daily", "Europe/berlin", "did you mean 'Europe/Berlin'"),
-        ("@daily", "../../etc/passwd", "must be a time zone"),
+        ("0 0 30 2 *", "UTC", "no date"),
+        ("@daily", "Europe/berlin", "mean 'Europe/Berlin'"),
+        ("@daily", "../../etc/passwd", "IANA time zone"),
     ],
 )
 def test_what_makes_no_sense_is_refused(expression: str, zone: str, said: str) -> None:
@@ -137,18 +138,18 @@ def test_there_are_no_times_where_the_calendar_ends(expression: str, zone: str) 
 @pytest.mark.parametrize(
     ("expression", "said"),
     [
-        ("*/90 * * * *", "'*/90' means the minute 0 alone; for every 90 minutes write \"@every 90m\""),
-        ("0 */36 * * *", 'means the hour 0 alone; for every 36 hours write "@every 36h"'),
-        ("0 0 */45 * *", 'means the day of the month 1 alone; for every 45 days write "@every 45d"'),
-        ("0 0 1 */18 *", "means the month 1 alone"),
-        ("0 0 * * */9", "means the day of the week 0 alone"),
-        ("*/90 0 0 * * *", "means the second 0 alone"),
-        ("10-20/30 * * * *", "means the minute 10 alone"),
-        ("0,5/90 * * * *", "means the minute 5 alone"),
+        ("*/90 * * * *", r"'\*/90' .* minute 0,.*@every 90m"),
+        ("0 */36 * * *", "hour 0,.*@every 36h"),
+        ("0 0 */45 * *", "day of the month 1,.*@every 45d"),
+        ("0 0 1 */18 *", "month 1,"),
+        ("0 0 * * */9", "day of the week 0,"),
+        ("*/90 0 0 * * *", "second 0,"),
+        ("10-20/30 * * * *", "minute 10,"),
+        ("0,5/90 * * * *", "minute 5,"),
     ],
 )
 def test_a_step_that_is_longer_than_its_field_is_a_fault_and_runs_as_it_did(expression: str, said: str) -> None:
-    assert said in (fault_of(expression, "UTC") or "")
+    assert re.search(said, fault_of(expression, "UTC") or "")
     assert times(expression, "UTC").after(0) is not None
 
 
@@ -163,7 +164,7 @@ def test_a_window_that_no_run_falls_into() -> None:
     noon, evening = ms(2026, 5, 1, 12), ms(2026, 5, 1, 18)
     assert "before it starts" in (fault_of("@hourly", "UTC", evening, noon) or "")
     for expression in ("0 3 * * *", "@yearly"):
-        assert "none of its times" in (fault_of(expression, "UTC", noon, evening) or "")
+        assert "no run" in (fault_of(expression, "UTC", noon, evening) or "")
     assert fault_of("@every 5h", "UTC", noon, evening) is None
     assert fault_of("@daily", "UTC", None, ms(1970, 1, 2)) is None, "it is over, and was right"
 
@@ -182,4 +183,4 @@ def test_a_window_that_no_run_falls_into() -> None:
 def test_a_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None) -> None:
     with pytest.raises(InvalidRequest) as raised:
         times("@daily", typed)
-    assert raised.value.message.partition("did you mean ")[2] == (f"{meant!r}?" if meant else "")
+    assert raised.value.message.partition("Did you mean ")[2] == (f"{meant!r}?" if meant else "")

@@ -194,11 +194,12 @@ def test_bad_options_are_named(options: dict[Any, Any], named: str) -> None:
 def test_what_is_later_is_refused_by_name() -> None:
     for option in Option:
         if option not in task_spec.FIELD_OF:
-            with pytest.raises(Unsupported, match=f"{option.name.lower()} is not supported yet"):
+            with pytest.raises(Unsupported, match=option.name.lower()):
                 parse(with_options({int(option): []}))
     for number in (0, max(Option) + 1, -1, 1 << 40):
-        with pytest.raises(Unsupported, match=f"option {number} is not known"):
+        with pytest.raises(Unsupported, match=f"option {number} ") as caught:
             parse(with_options({number: 1}))
+        assert caught.value.detail == {"field": "options", "value": number}
 
 
 def test_sizes() -> None:

@@ -154,7 +154,7 @@ def test_a_log_in_json_has_only_json_whoever_writes_it() -> None:
     assert lines[3]["exception"][0]["exc_type"] == "ZeroDivisionError"
     assert said[4].startswith("Traceback")
     assert said[4].endswith("ZeroDivisionError: division by zero"), "in one piece"
-    assert [text for text in ("printed 3", "nobody caught an error", "no end") if text not in said] == []
+    assert [text for text in ("printed 3", "uncaught exception", "no end") if text not in said] == []
     assert {"of": "another library"} in lines
 
 
