@@ -159,7 +159,7 @@ def test_a_second_broker_on_the_same_folder_is_refused_and_the_first_goes_on(
 def test_an_address_that_others_can_reach_needs_a_certificate(ground: Ground) -> None:
     code, text = refused(ground, {"node": {"listen": f"0.0.0.0:{free_ports(1)[0]}"}})
     assert code == 2
-    assert "there is no certificate. tq certs issue makes one" in text
+    assert "`tq certs issue`" in text
     assert "Traceback" not in text
 
 

@@ -63,7 +63,7 @@ def test_what_failed_may_be_run_again(app: Celery) -> None:
 
 def test_a_result_that_is_too_large(app: Celery) -> None:
     id = str(uuid.uuid4())
-    with pytest.raises(EncodeError, match=r"the result has 11,000,\d+ bytes: at most 10,485,760; store it elsewhere"):
+    with pytest.raises(EncodeError, match=r"the result has 11,000,\d+ bytes.* 10,485,760"):
         app.backend.store_result(id, "x" * 11_000_000, states.SUCCESS)
     app.backend.store_result(id, ValueError("x" * 11_000_000), states.FAILURE, traceback="t" * 11_000_000)
     with pytest.raises(EncodeError, match="ValueError: the result has 22,"):

@@ -469,7 +469,7 @@ def test_people_sign_in_with_a_key(browser: Any, ground: Ground) -> None:
     page.goto("/queues/mail")
     page.get_by_label("Key").fill("tq_nonsense")
     page.get_by_role("button", name="Sign in").click()
-    assert "is not a tq key" in page.inner_text("main")
+    assert "is malformed" in page.inner_text("main")
     page.get_by_label("Key").fill(viewer)
     page.get_by_role("button", name="Sign in").click()
     page.wait_for_url("**/queues/mail")

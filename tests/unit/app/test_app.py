@@ -43,10 +43,10 @@ def test_brokers_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_it_goes_to_the_brokers_as_a_client_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(InvalidRequest, match="not a tq key"):
+    with pytest.raises(InvalidRequest, match="malformed"):
         _ = App("127.0.0.1:1", api_key="k").client
     monkeypatch.setenv("TQ_API_KEY", "k")
-    with pytest.raises(InvalidRequest, match="not a tq key"):
+    with pytest.raises(InvalidRequest, match="malformed"):
         _ = App("127.0.0.1:1").client
 
 
@@ -228,15 +228,15 @@ def test_what_cannot_be_a_task(app: App, function: Any, options: dict[str, Any],
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"priority": 256}, "priority is 256: a whole number 0 .. 255"),
+        ({"priority": 256}, "priority is 256: must be an integer from 0 to 255"),
         ({"priority": "high"}, "priority is 'high': must be an integer"),
         ({"queue": " "}, "queue is ' '"),
-        ({"name": "a\nb"}, "no control characters"),
+        ({"name": "a\nb"}, "control characters"),
         ({"timeout": 0}, "timeout is 0"),
         ({"timeout": "soon"}, "timeout is 'soon': must be a number of seconds"),
         ({"retry": Retry(max_attempts=0)}, "retry.max_attempts is 0"),
         ({"unique": ""}, "unique.key"),
-        ({"tags": ["a", "a"]}, "no two alike"),
+        ({"tags": ["a", "a"]}, "duplicates"),
         ({"headers": {"a": 1}}, "headers is 1: must be a string"),
         ({"headers": {"a": "b" * 9_000}}, "headers has"),
     ],

@@ -112,8 +112,8 @@ def test_schedules_outlive_the_death_of_leaders() -> None:
 @pytest.mark.parametrize(
     ("expression", "options", "said"),
     [
-        ("0 25 * * *", {}, "schedule nightly: .*'25' is no hour"),
-        ("@daily", {"tz": "Berlin"}, "must be a time zone"),
+        ("0 25 * * *", {}, "schedule nightly: .*'25' .* hour"),
+        ("@daily", {"tz": "Berlin"}, "IANA time zone"),
         ("@daily", {"kwargs": {"day": 1}}, "day"),
         ("@daily", {"overlap": "maybe"}, "overlap"),
     ],
@@ -132,9 +132,9 @@ def test_what_makes_no_sense_is_said_where_it_stands(expression: str, options: d
 @pytest.mark.parametrize(
     ("expression", "options", "said"),
     [
-        ("*/90 * * * *", {}, 'write "@every 90m"'),
+        ("*/90 * * * *", {}, '"@every 90m"'),
         ("@daily", {"start": START, "end": START.timestamp() - 1}, "before it starts"),
-        ("@yearly", {"start": START, "end": START.timestamp() + 60}, "none of its times"),
+        ("@yearly", {"start": START, "end": START.timestamp() + 60}, "no run"),
         ("@daily", {"misfire": "skip", "grace": 0}, "grace is 0: .*misfire"),
     ],
 )

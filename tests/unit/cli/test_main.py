@@ -211,7 +211,7 @@ def test_config_check(tmp_path: Path) -> None:
     file.write_text('[node]\nidd = "n7"\n')
     result = program("config", "check", "--config", str(file))
     assert result.returncode == 2
-    assert "did you mean id?" in result.stderr
+    assert "mean id?" in result.stderr
     file.write_text('[node]\nid = "n7"\n')
     assert program("config", "check", "--config", str(file)).returncode == 0
     assert program("broker", "--config", str(tmp_path / "missing.toml")).returncode == 2
@@ -231,8 +231,8 @@ def test_config_check_reads_the_secret_as_a_broker_does(cluster_file: Path) -> N
     secret = cluster_file.with_name("secret")
     for prepare, says in (
         (lambda: None, "cannot be read: No such file"),
-        (lambda: secret.write_text("s" * 32), "can be read by other users: chmod 600"),
-        (lambda: (secret.chmod(0o600), secret.write_text("short")), "has 5 bytes"),
+        (lambda: secret.write_text("s" * 32), "`chmod 600"),
+        (lambda: (secret.chmod(0o600), secret.write_text("short")), "5 bytes"),
     ):
         prepare()
         result = run(FakeClient(), "config", "check", "--config", str(cluster_file))

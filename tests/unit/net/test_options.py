@@ -111,7 +111,7 @@ def test_what_is_wrong_is_told_at_once(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read.*No such file"):
         Access("a:1", api_key=file)
     file.write_text("secret")
-    with pytest.raises(InvalidRequest, match=r"/key: .* not a tq key"):
+    with pytest.raises(InvalidRequest, match=r"/key: .* malformed"):
         Access("a:1", api_key=file)
     with pytest.raises(ConfigError, match="no PEM certificate"):
         Access("a:1", ca_file=file)

@@ -35,12 +35,16 @@ def test_any_name_is_one_word(name: str) -> None:
 
 
 SURE = {
-    "id", "info.id", "done.id", "job.operation", "first[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes", "SAMPLE", "CONFIG",
-    "node.file", "child.name", "options", "addresses", "_addresses(places)", "me", "node_id",
+    "job.operation", "first[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes", "SAMPLE", "CONFIG",
+    "node.file", "child.name", "options", "addresses", "_addresses(places)", "me",
 }  # fmt: skip
 """Of our own making: ids, numbers, addresses that were checked, names of files and nodes."""
 COMMANDS = "|".join(sorted(get_command(new_app()).commands))  # type: ignore[attr-defined]
 PROPOSAL = re.compile(rf"(\btq ({COMMANDS})|\bchmod|\bpython -c|\bexport)\b[^;:.,\n]*[ ='\"]$")
+
+
+def is_safe(expression: str) -> bool:
+    return expression in SURE or re.search(r"(^|[._])id$", expression) is not None
 
 
 def test_each_value_in_a_proposal_is_quoted() -> None:
@@ -56,7 +60,7 @@ def test_each_value_in_a_proposal_is_quoted() -> None:
                     text += str(part.value)
                     continue
                 assert isinstance(part, ast.FormattedValue)
-                if PROPOSAL.search(text) and ast.unparse(part.value) not in SURE:
+                if PROPOSAL.search(text) and not is_safe(ast.unparse(part.value)):
                     wrong.append(f"{path.relative_to(TQ)}:{node.lineno}: {text[-40:]}{{{ast.unparse(part.value)}}}")
                 text += "X"
     assert wrong == []

@@ -368,7 +368,7 @@ from tq.observability import log_setup as logs
 class Pipe:
     def write(self, data): return os.sched_yield() or os.write(2, data[:16])
 logs.configure('info', 'json', raw=Pipe())
-worker_log.log_bridge.records.install()
+worker_log.log_bridge.stdlib_hooks.install()
 start = threading.Barrier(4)
 calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] for each in (log, slog, log, slog)]
 threads = [threading.Thread(target=call) for call in calls]

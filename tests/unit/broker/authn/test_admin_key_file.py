@@ -58,7 +58,7 @@ def test_what_everybody_can_read_is_taken_where_that_cannot_be_changed(
 def test_what_cannot_be_used_is_told_at_the_start(tmp_path: Path) -> None:
     for path, why in (
         (tmp_path / "missing", "cannot be read"),
-        (written(tmp_path / "words", "password"), "not a tq key"),
+        (written(tmp_path / "words", "password"), "malformed"),
         (written(tmp_path / "open", KEY.text, 0o644), "chmod 600"),
     ):
         with pytest.raises(ConfigError, match=why) as told:

@@ -82,7 +82,7 @@ def test_other_ways_to_say_who_one_is_are_refused(auth: list[Any]) -> None:
 def test_a_key_that_is_none_is_refused_also_where_none_is_asked_for() -> None:
     world = World()
     for text, why in (
-        ("secret", "not a tq key"),
+        ("secret", "malformed"),
         (ADMIN.text[:-1] + "x", "wrong or missing character"),
         (ADMIN.text, "never created"),
     ):

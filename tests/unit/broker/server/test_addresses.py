@@ -94,7 +94,7 @@ def test_what_others_can_reach_asks_for_tls_and_a_key() -> None:
 def test_without_a_certificate_clients_cannot_come_over_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a name stands for is seen at the start."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
-    with pytest.raises(ConfigError, match="there is no certificate"):
+    with pytest.raises(ConfigError, match=r"tls.cert_file is not set"):
         addresses.client_tls(addresses.settled(Config(node=NodeSection(listen="n1:7379"))))
 
 

@@ -120,5 +120,5 @@ def test_a_private_key_that_every_user_can_read_is_told(tmp_path: Path) -> None:
     assert certificates.warnings() == []
     files.key.chmod(0o644)
     assert certificates.warnings() == [
-        f'tls.client_key_file = "{files.key}" can be read by other users: chmod 600 {files.key}'
+        f'tls.client_key_file = "{files.key}" can be read by other users. Run `chmod 600 {files.key}`'
     ]

@@ -72,7 +72,7 @@ def test_what_to_do_next(facts: dict[str, Any], step: str) -> None:
 def test_what_workers_take_instead_is_said_where_none_takes_the_task() -> None:
     """The played worker runs echo from queue default."""
     found = lines_of(explained("so it is", has_worker=False, queue="defualt"))
-    assert "next: workers that run echo take it from queue default" in found
+    assert "next: the workers that can run echo only serve these queues: default" in found
     gone = FakeClient(explain=explained("so it is", has_worker=False), workers=NotLeader("no leader"))
     assert run(gone, "explain", ID).exit_code == 0
     client = FakeClient(explain=explained("so it is", has_worker=True))

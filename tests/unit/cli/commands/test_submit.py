@@ -86,15 +86,15 @@ def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
         (
             ["photos.thumbnail", "--queue", "tumbs"],
             "tumbs",
-            "workers that run photos.thumbnail take it from queue mail, thumbs",
+            "only serve these queues: mail, thumbs",
         ),
         (
             ["photos.thumbnail", "--id", ID],
             "default",
-            "workers that run photos.thumbnail take it from queue mail, thumbs",
+            "only serve these queues: mail, thumbs",
         ),
         (["echo"], "default", ""),
-        (["thumbnail"], "default", "workers run photos.thumbnail: did you mean that?"),
+        (["thumbnail"], "default", "the task type photos.thumbnail?"),
         (["other"], "default", "no connected worker takes other from queue default"),
     ],
 )

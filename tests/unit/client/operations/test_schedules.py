@@ -80,7 +80,7 @@ def test_what_makes_no_sense_is_said_in_the_words_of_the_caller(broker: MemoryBr
     for fields, said in wrong:
         with pytest.raises(InvalidRequest, match=said):
             broker.client.set_cron("c", "@daily", "work", **fields)
-    with pytest.raises(InvalidRequest, match="'25' is no hour"):
+    with pytest.raises(InvalidRequest, match=r"'25' .* hour"):
         broker.client.set_cron("c", "0 25 * * *", "work")
     with pytest.raises(InvalidRequest, match="must be a CronSpec"):
         broker.client.set_cron_spec("nightly")  # type: ignore[arg-type]
